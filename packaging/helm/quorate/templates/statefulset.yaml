@@ -1,0 +1,124 @@
+{{- $name := include "quorate.name" . }}
+{{- $scheme := empty .Values.tlsSecret | ternary "HTTP" "HTTPS" }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "quorate.metadata" . | nindent 2 }}
+spec:
+  serviceName: {{ $name }}-peers
+  replicas: {{ .Values.replicas }}
+  # No pod is ready without a quorum, so starting them in order would deadlock.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels:
+      {{- include "quorate.selector" . | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "quorate.labels" . | nindent 8 }}
+    spec:
+      serviceAccountName: {{ $name }}
+      # A Service named "quorate" would set QUORATE_PORT=tcp://..., which is also --port.
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 60
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: { type: RuntimeDefault }
+      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+      nodeSelector: {{ toJson .Values.nodeSelector }}
+      tolerations: {{ toJson .Values.tolerations }}
+      affinity:
+        {{- if .Values.affinity }}
+        {{- toYaml .Values.affinity | nindent 8 }}
+        {{- else }}
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels:
+                    {{- include "quorate.selector" . | nindent 20 }}
+        {{- end }}
+      containers:
+        - name: quorate
+          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          args: [start]
+          env:
+            - name: QUORATE_NAME
+              valueFrom:
+                fieldRef: { fieldPath: metadata.name }
+            - { name: QUORATE_DATA, value: /var/lib/quorate/data }
+            - { name: QUORATE_GROUP, value: {{ $name | quote }} }
+            - { name: QUORATE_PASSWORD_FILE, value: /etc/quorate/cluster/password }
+            - { name: QUORATE_EXPECT, value: {{ min .Values.expect .Values.replicas | quote }} }
+            - { name: QUORATE_PORT, value: "2434" }
+            - { name: QUORATE_HTTP, value: "0.0.0.0:2480" }
+            - { name: QUORATE_CLIENT, value: "0.0.0.0:2424" }
+            - name: QUORATE_DISCOVER
+              {{- if eq .Values.discovery "kubernetes" }}
+              value: "k8s:service-name={{ $name }}-peers,namespace={{ .Release.Namespace }}"
+              {{- else if eq .Values.discovery "dns" }}
+              value: "dns:{{ $name }}-peers.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}"
+              {{- else }}
+              {{- fail "discovery must be `kubernetes` or `dns`" }}
+              {{- end }}
+            {{- if .Values.tlsSecret }}
+            - { name: QUORATE_TLS_CERT, value: /etc/quorate/tls/tls.crt }
+            - { name: QUORATE_TLS_KEY, value: /etc/quorate/tls/tls.key }
+            {{- end }}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          ports:
+            - { name: cluster, containerPort: 2434 }
+            - { name: http, containerPort: 2480 }
+            - { name: client, containerPort: 2424 }
+          startupProbe:
+            httpGet: { path: /healthz, port: http, scheme: {{ $scheme }} }
+            periodSeconds: 2
+            failureThreshold: 900
+          livenessProbe:
+            httpGet: { path: /healthz, port: http, scheme: {{ $scheme }} }
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: { path: /readyz, port: http, scheme: {{ $scheme }} }
+            periodSeconds: 2
+            timeoutSeconds: 2
+          resources: {{ toJson .Values.resources }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          volumeMounts:
+            - { name: data, mountPath: /var/lib/quorate }
+            - { name: tmp, mountPath: /tmp }
+            - { name: password, mountPath: /etc/quorate/cluster, readOnly: true }
+            {{- if .Values.tlsSecret }}
+            - { name: tls, mountPath: /etc/quorate/tls, readOnly: true }
+            {{- end }}
+      volumes:
+        - { name: tmp, emptyDir: {} }
+        - name: password
+          secret: { secretName: {{ .Values.existingSecret | default $name }}, defaultMode: 0440 }
+        {{- if .Values.tlsSecret }}
+        - name: tls
+          secret: { secretName: {{ .Values.tlsSecret }}, defaultMode: 0440 }
+        {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.persistence.storageClass }}
+        storageClassName: {{ . }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ .Values.persistence.size }}

@@ -1,0 +1,42 @@
+# Number of nodes. Read "Scaling down" in docs/operations/kubernetes.md before lowering it.
+replicas: 3
+
+# A new cluster serves nothing until this many nodes have joined (at most `replicas`).
+# Set it to the initial number of replicas. Changing it restarts the pods.
+expect: 3
+
+image:
+  # Build the image from packaging/Dockerfile and push it to your registry.
+  repository: quorate
+  # Defaults to the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# How nodes find each other: `kubernetes` lists EndpointSlices through the API server;
+# `dns` resolves the headless Service and needs no RBAC rules.
+discovery: kubernetes
+clusterDomain: cluster.local
+
+# The cluster password authenticates nodes to each other. If neither value is set, one is
+# generated at install time and kept across upgrades. Tools that render the chart without
+# access to the cluster, such as `helm template`, must set one of the two.
+password: ""
+# Name of a Secret with the key `password`.
+existingSecret: ""
+
+# Name of a kubernetes.io/tls Secret. Enables TLS on the HTTP and client ports.
+tlsSecret: ""
+
+persistence:
+  size: 10Gi
+  # Empty selects the default storage class.
+  storageClass: ""
+
+# Additional environment variables; see `quorate start --help`.
+extraEnv: []
+resources: {}
+nodeSelector: {}
+tolerations: []
+# Replaces the default preference for one pod per Kubernetes node.
+affinity: {}
