@@ -87,12 +87,14 @@ pub(crate) enum Command {
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
-  quorate start                                   everything by default, multicast discovery
-  quorate start --name db1 --data /srv/quorate    a name and a place of its own
-  quorate start --config hazelcast.xml --db-config default-distributed-db-config.json
-  quorate start --bind 127.0.0.1                  for trying out: nothing leaves this machine
-  quorate start --expect 3                        no database before three servers were there
-  quorate start --http 0.0.0.0:2480 --tls-cert n1.pem --tls-key n1.key    for other machines
+  quorate start --data a       try it out: nodes on this machine find each other over loopback
+
+Across machines, create a cluster password once and copy the file to each of them:
+  (umask 077; head -c 32 /dev/urandom | base64 > password)
+  quorate start --password-file password --name db1 --data /srv/quorate
+  quorate start --password-file password --expect 3
+  quorate start --password-file password --config hazelcast.xml --db-config db-config.json
+  quorate start --password-file password --http 0.0.0.0:2480 --tls-cert n1.pem --tls-key n1.key
 
 A flag wins over its environment variable, that over the configuration file, that over the
 default. SIGTERM or SIGINT (Ctrl-C) leaves in good order; a second one stops at once.")]
@@ -110,7 +112,8 @@ pub(crate) struct Start {
     /// that one, who must be able to read the files that are named here
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
     pub(crate) data: PathBuf,
-    /// The address to listen on for nodes and to send multicast from [default: all interfaces]
+    /// The address to listen on for nodes and to send multicast from [default: all interfaces with
+    /// --password-file or --config, otherwise 127.0.0.1]
     #[arg(long, env = "QUORATE_BIND", value_name = "IP")]
     pub(crate) bind: Option<IpAddr>,
     /// The port for nodes; the one of the last start or the next free one, unless given here. Members
@@ -139,7 +142,8 @@ pub(crate) struct Start {
     /// The group: only nodes of one group become one cluster [default: orientdb]
     #[arg(long, env = "QUORATE_GROUP", value_name = "NAME")]
     pub(crate) group: Option<String>,
-    /// A file that holds the group's password in its first line
+    /// A file whose first line is the cluster password, the same on every node. Without it, --config
+    /// or --bind, only nodes on this machine can join
     #[arg(long, env = "QUORATE_PASSWORD_FILE", value_name = "FILE")]
     pub(crate) password_file: Option<PathBuf>,
     /// Refuse the first database until so many servers were members at once; the node that founds

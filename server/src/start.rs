@@ -2,6 +2,7 @@
 
 pub(crate) mod directory;
 pub(crate) mod logging;
+mod loopback;
 mod ports;
 mod setup;
 
@@ -33,7 +34,7 @@ use setup::Prepared;
 /// The first signal has the node leave in good order, the second stops it at once.
 fn leave_on_signals(handle: Handle, presence: Arc<PresenceFile>) -> Result<(), Failure> {
     let leave = move || {
-        info!("leaving in good order, as a signal asks; a second signal stops at once");
+        info!("shutting down gracefully; a second signal stops immediately");
         tokio::spawn(async move { handle.command(Command::Stop).await });
     };
     let stop = move || {
@@ -165,6 +166,9 @@ async fn one_after_another(
         let mut setup = prepared.setup(http, client);
         setup.node.brings_to = brings_to;
         let runtime = Runtime::open(setup, dir).map_err(unopened)?;
+        if let Some(cluster) = runtime.configuration().filter(|_| prepared.loopback_default) {
+            loopback::check_members(cluster, runtime.id())?;
+        }
         let (address, local) = (runtime.address(), runtime.local_address());
         token.write(data).map_err(|error| storage(data, &error))?;
         let presence =

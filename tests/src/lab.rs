@@ -109,7 +109,7 @@ impl Lab {
     #[must_use]
     pub fn named(&self, name: &str, number: usize) -> Node {
         let (space, flags) = match self.wire {
-            Some(_) => (&self.hosts[number - 1], vec![]),
+            Some(_) => (&self.hosts[number - 1], vec!["--bind".to_owned(), "::".to_owned()]),
             None => (&self.hosts[0], vec!["--bind".to_owned(), "127.0.0.1".to_owned()]),
         };
         Node::new(name, self.dir.path(), space.clone(), flags)

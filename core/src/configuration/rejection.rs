@@ -532,6 +532,12 @@ pub enum Rejection {
          that one with --new-identity"
     )]
     EndedOnRecord,
+    /// A node on another host asked to join a cluster that has users and the default password.
+    #[error(
+        "the cluster has users but still uses the public default password, so it admits no new \
+         node from another host; restart every node with the same --password-file"
+    )]
+    DefaultPassword,
 }
 
 impl Rejection {

@@ -81,6 +81,8 @@ pub struct NodeConfig {
     pub name: Option<String>,
     /// The group name.
     pub group: String,
+    /// Whether the cluster password is the public default, which authenticates no peer.
+    pub default_password: bool,
     /// Where it is reached, as far as is known; [`Input::Moved`] replaces them.
     pub addresses: Addresses,
     /// Whether others are to look for it where its announcements come from: that address works between
@@ -158,6 +160,8 @@ pub enum Input {
         peer: NodeId,
         /// The address that was dialled; `None` if the peer dialled.
         dialed: Option<SocketAddr>,
+        /// Whether the peer runs on this host, judging by the connection's two addresses.
+        same_host: bool,
     },
     /// A link is gone. Everything sent and not received is lost.
     LinkDown {
@@ -650,6 +654,11 @@ pub enum Event {
     },
     /// The cluster will not let this node in; it goes on asking.
     JoinRefused(Rejection),
+    /// A node on another host is not admitted: see [`Rejection::DefaultPassword`].
+    PeerNotAdmitted {
+        /// The address that the node advertises.
+        peer: SocketAddr,
+    },
     /// There is no quorum any more; repeated when those missing change.
     NoQuorum(NoQuorum),
     /// There is a quorum again.
@@ -794,6 +803,7 @@ impl NodeConfig {
         Self {
             name: None,
             group: group.to_owned(),
+            default_password: false,
             addresses: Addresses {
                 node: SocketAddr::from(([127, 0, 0, 1], port)),
                 client: None,

@@ -28,6 +28,7 @@ const PEER_STARTS_MAX: usize = 1024;
 pub(super) struct Link {
     pub peer: NodeId,
     pub dialed: Option<SocketAddr>,
+    pub same_host: bool,
     pub hello: Option<Hello>,
     /// The peer's start is durable here.
     pub accepted: bool,
@@ -132,7 +133,13 @@ pub(super) fn push_packet(out: &mut VecDeque<Output>, link: LinkId, packet: &Pac
 }
 
 impl Node {
-    pub(super) fn on_link_up(&mut self, link: LinkId, peer: NodeId, dialed: Option<SocketAddr>) {
+    pub(super) fn on_link_up(
+        &mut self,
+        link: LinkId,
+        peer: NodeId,
+        dialed: Option<SocketAddr>,
+        same_host: bool,
+    ) {
         if peer == self.id() {
             self.on_twin_up(link, dialed);
             return;
@@ -155,6 +162,7 @@ impl Node {
         let state = Link {
             peer,
             dialed,
+            same_host,
             hello: None,
             accepted: false,
             welcomed: false,

@@ -105,10 +105,15 @@ impl Node {
         others.values().any(|o| o.coordinator.is_some() && self.survives(o) == Some(false))
     }
 
+    /// The other clusters that this one may merge with.
     pub(super) fn others(&self) -> BTreeMap<ClusterId, Other> {
+        self.clusters_behind(|link| !self.is_untrusted(link))
+    }
+
+    fn clusters_behind(&self, include: impl Fn(LinkId) -> bool) -> BTreeMap<ClusterId, Other> {
         let mut others = BTreeMap::new();
         let mut versions = BTreeMap::new();
-        for (_, info) in self.links.peers().values() {
+        for (_, info) in self.links.peers().values().filter(|(link, _)| include(*link)) {
             let Some(cluster) = info.cluster.filter(|c| Some(*c) != self.identity.cluster) else {
                 continue;
             };
@@ -318,7 +323,7 @@ impl Node {
 
     /// Every member reports a split that it sees, whoever coordinates.
     pub(super) fn watch_split(&mut self) {
-        let others = self.others();
+        let others = self.clusters_behind(|_| true);
         let split = others.values().filter_map(|other| {
             let clash = self.clash_with(other.cluster).filter(|_| other.databases > 0);
             let clash = clash.or_else(|| self.belies(other));

@@ -9,6 +9,7 @@
 //! measured · `restore` replacing their content · `orders` whole copies that operators want · `persist` writes on
 //! their way.
 
+mod admission;
 mod api;
 mod bringing;
 mod coordinator;
@@ -296,7 +297,9 @@ impl Node {
         match input {
             Input::Timer => {}
             Input::Datagram { from, bytes } => self.on_datagram(from, &bytes),
-            Input::LinkUp { link, peer, dialed } => self.on_link_up(link, peer, dialed),
+            Input::LinkUp { link, peer, dialed, same_host } => {
+                self.on_link_up(link, peer, dialed, same_host)
+            }
             Input::LinkDown { link } => self.on_link_down(link),
             Input::DialFailed { addr, error } => self.on_dial_failed(addr, error),
             Input::PeerRefused { from } => self.on_peer_refused(from),
@@ -383,6 +386,7 @@ impl Node {
                     self.on_peer_leaving();
                 }
                 self.next_dial = self.now;
+                self.report_untrusted(link);
                 self.on_info(&info);
                 if !self.stopped {
                     self.follow_dissolution(peer);

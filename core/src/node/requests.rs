@@ -322,6 +322,13 @@ impl Node {
             self.answer(waiter, Response::NotCoordinator { coordinator });
             return;
         }
+        if !self.admits(link, &what) {
+            // An older release cannot decode the reason; it is in this node's log.
+            if self.links.all.get(&link).is_some_and(|l| l.speaks(crate::Protocol::SAFE_DEFAULTS)) {
+                self.answer(waiter, Response::Refused(Rejection::DefaultPassword));
+            }
+            return;
+        }
         self.on_request(from, waiter, what);
     }
 

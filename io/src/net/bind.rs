@@ -163,6 +163,10 @@ impl Outbound {
     async fn connect_from(&self, port: u16, to: SocketAddr) -> io::Result<TcpStream> {
         let socket = socket_for(to)?;
         let bound_ip = !self.bind.is_unspecified() && self.bind.is_ipv4() == to.is_ipv4();
+        // The kernel confines a socket that is bound to loopback; this one would be unbound.
+        if self.bind.is_loopback() && !bound_ip && !to.ip().is_loopback() {
+            return Err(io::ErrorKind::NetworkUnreachable.into());
+        }
         let unspecified = match to {
             SocketAddr::V4(_) => IpAddr::from([0_u8; 4]),
             SocketAddr::V6(_) => IpAddr::from([0_u8; 16]),

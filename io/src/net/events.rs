@@ -20,6 +20,8 @@ pub enum NetEvent {
         peer: NodeId,
         /// The address that was dialled; `None` if the peer dialled.
         dialed: Option<SocketAddr>,
+        /// Whether both ends of the connection are on this host.
+        same_host: bool,
     },
     /// A link is gone.
     LinkDown {
@@ -141,7 +143,7 @@ pub enum Trouble {
         error: io::Error,
     },
     /// Multicast on an interface works, for the first time or again.
-    #[error("multicast on {interface} works")]
+    #[error("multicast discovery is active on {interface}")]
     MulticastWorks {
         /// Which interface.
         interface: String,

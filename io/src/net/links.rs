@@ -221,7 +221,12 @@ impl Links {
 
     /// Enters a link and says `LinkUp`. `None`: there are too many, or the transport has stopped.
     /// An answered dial is always let in: core has asked for it.
-    pub(crate) async fn up(&self, peer: NodeId, dialed: Option<SocketAddr>) -> Option<LinkEnds> {
+    pub(crate) async fn up(
+        &self,
+        peer: NodeId,
+        dialed: Option<SocketAddr>,
+        same_host: bool,
+    ) -> Option<LinkEnds> {
         let permit = self.events.reserve().await.ok()?;
         let mut state = self.state();
         if let Some(addr) = dialed {
@@ -240,7 +245,7 @@ impl Links {
         let handle = Some(Handle { prompt, bulky, waits: waits.clone(), abort });
         let before = state.open.insert(link, Entry { traffic: traffic.clone(), handle });
         assert!(before.is_none(), "link ids are never reused");
-        permit.send(NetEvent::LinkUp { link, peer, dialed });
+        permit.send(NetEvent::LinkUp { link, peer, dialed, same_host });
         let (counts, taken) = (traffic.clone(), Tally::default());
         let (prompt, bulky) = (prompt_packets, bulky_packets);
         let queue = Queue { prompt, bulky, waits, turn: 0, traffic: counts, taken };

@@ -324,7 +324,10 @@ async fn go_on(
         // Before the link is: what this node says of itself on it is right then.
         let _ = shared.events.send(NetEvent::Moved).await;
     }
-    match shared.links.up(peer, dialed).await {
+    let same_host = ends.is_some_and(|(here, there)| {
+        there.ip().to_canonical().is_loopback() || here.ip() == there.ip()
+    });
+    match shared.links.up(peer, dialed, same_host).await {
         Some(ends) => {
             shared.count(|c| c.links_opened += 1);
             link::run(shared, stream, session, ends).await;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use quorate_core::configuration::Addresses;
+use quorate_core::configuration::{Addresses, Configuration};
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::Reply::Began;
 use quorate_core::shard::SqlKind;
@@ -239,6 +239,12 @@ impl Runtime {
         self.node.status(self.clock.now()).name
     }
 
+    /// The cluster configuration recovered from the data directory, if any.
+    #[must_use]
+    pub fn configuration(&self) -> Option<&Configuration> {
+        self.node.configuration().map(AsRef::as_ref)
+    }
+
     /// Where others reach it.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
@@ -404,7 +410,9 @@ impl Runtime {
             return None;
         }
         Some(match event {
-            NetEvent::LinkUp { link, peer, dialed } => Input::LinkUp { link, peer, dialed },
+            NetEvent::LinkUp { link, peer, dialed, same_host } => {
+                Input::LinkUp { link, peer, dialed, same_host }
+            }
             NetEvent::LinkDown { link } => Input::LinkDown { link },
             NetEvent::DialFailed { addr, error } => Input::DialFailed { addr, error },
             NetEvent::PeerRefused { from } => Input::PeerRefused { from },

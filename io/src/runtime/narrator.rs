@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use quorate_core::configuration::{Absorption, Configuration, Server, ServerStatus};
+use quorate_core::configuration::{Absorption, Configuration, Rejection, Server, ServerStatus};
 use quorate_core::{ConfigVersion, Event, LogId, NoQuorum, NodeId, State};
 use tokio::time::Instant;
 use tracing::{debug, error, info, warn};
@@ -31,8 +31,13 @@ impl Narrator {
             Event::State(state) => self.life(*state),
             Event::Coordinator { node, term } => self.coordinator(*node, term.0),
             Event::Refused { peer } => self.refused(*peer),
+            Event::PeerNotAdmitted { peer } => {
+                if self.refused.due(peer.ip(), Instant::now()).is_some() {
+                    warn!(%peer, reason = %Rejection::DefaultPassword, "node not admitted");
+                }
+            }
             Event::JoinRefused(rejection) => {
-                warn!(reason = %rejection, "the cluster does not let this node in; it goes on asking");
+                warn!(reason = %rejection, "join refused; retrying");
             }
             Event::NoQuorum(no_quorum) => no_quorum_lost(no_quorum),
             Event::QuorumRestored => info!("the quorum is back: changes are decided again"),
@@ -128,21 +133,21 @@ impl Narrator {
             return;
         }
         match state {
-            State::Discovering => info!("looking for others"),
-            State::Founding => info!("there is no cluster to join: founding one"),
-            State::Joining => info!("found a cluster: asking to be let in"),
-            State::Returning => info!("was a member before: returning to its cluster"),
-            State::Member => info!("is a member of its cluster"),
-            State::Leaving => info!("leaving in good order: handing over what it coordinates"),
-            State::Left => info!("has left"),
+            State::Discovering => info!("looking for other nodes"),
+            State::Founding => info!("no cluster found; creating a new one"),
+            State::Joining => info!("cluster found; joining"),
+            State::Returning => info!("rejoining the cluster"),
+            State::Member => info!("this node is a cluster member"),
+            State::Leaving => info!("handing over leadership before shutdown"),
+            State::Left => info!("disconnected from the cluster"),
         }
     }
 
     fn coordinator(&self, node: Option<NodeId>, term: u64) {
         match node {
-            Some(node) if node == self.me => info!(term, "this node coordinates now"),
-            Some(node) => info!(term, coordinator = self.name(node), "has a coordinator"),
-            None => info!(term, "has no coordinator"),
+            Some(node) if node == self.me => info!(term, "this node is the coordinator"),
+            Some(node) => info!(term, coordinator = self.name(node), "coordinator elected"),
+            None => info!(term, "waiting for a coordinator to be elected"),
         }
     }
 
@@ -152,7 +157,7 @@ impl Narrator {
         let Some(old) = old.filter(|old| old.cluster == new.cluster) else {
             let servers: Vec<&str> = new.servers.values().map(|s| s.name.as_str()).collect();
             let (cluster, version) = (new.cluster, new.version.0);
-            info!(%cluster, version, servers = servers.join(", "), "knows its cluster");
+            info!(%cluster, version, servers = servers.join(", "), "cluster configuration loaded");
             return;
         };
         let version = new.version;
@@ -207,7 +212,7 @@ fn changed(version: ConfigVersion, before: &Server, now: &Server) {
     let (version, server) = (version.0, &now.name);
     match (before.status, now.status) {
         (ServerStatus::Online, ServerStatus::Away) => {
-            warn!(version, server, "server is AWAY: still counted, and awaited");
+            warn!(version, server, "server is AWAY; it remains a member");
         }
         (ServerStatus::Away, ServerStatus::Online) => info!(version, server, "server is back"),
         _ => {}

@@ -16,6 +16,7 @@ use quorate_io::net::{self, AddressFilter, Credentials, MulticastConfig, NetConf
 use quorate_io::runtime::Setup;
 use tracing::{info, warn};
 
+use super::loopback;
 use crate::cli::{Listen, Start};
 use crate::exit::Failure;
 
@@ -27,6 +28,8 @@ pub(super) struct Prepared {
     members: Option<Members>,
     /// What is known of its names.
     found: Vec<SocketAddr>,
+    /// Whether the node stays on loopback because no password was given.
+    pub(super) loopback_default: bool,
     /// What an operator should do something about: said in the log, and with the status.
     pub(super) warnings: Vec<String>,
     /// Of databases that are made at this node without any.
@@ -49,13 +52,18 @@ pub(super) fn prepare(args: &Start) -> Result<Prepared, Failure> {
     for warning in &warnings {
         warn!("{warning}");
     }
-    let net = net(args, &settings)?;
+    let mut net = net(args, &settings)?;
+    let loopback_default = loopback::applies(args, &settings);
+    if loopback_default {
+        loopback::confine(&mut net);
+    }
     let copy_rate_max = args.copy_rate.map(|megabytes| megabytes * 1_000_000);
     let node = NodeConfig {
         limits: quorate_core::Limits::default(),
         shards: Some(ShardLimits { copy_rate_max, ..ShardLimits::default() }),
         name: args.name.clone(),
         group: settings.group.clone(),
+        default_password: settings.password_is_public(),
         // Known when the port is bound.
         addresses: NodeConfig::loopback("", 0).addresses,
         found_where_heard: false,
@@ -73,7 +81,7 @@ pub(super) fn prepare(args: &Start) -> Result<Prepared, Failure> {
     let given = args.db_config.is_some();
     let rules = if given { settings.database.rules() } else { DatabaseRules::default() };
     let (members, found) = (settings.members, Vec::new());
-    Ok(Prepared { node, net, members, found, warnings, rules, default_database })
+    Ok(Prepared { node, net, members, found, loopback_default, warnings, rules, default_database })
 }
 
 /// A node that is started for the first time waits so long for the names of its member list.
@@ -203,10 +211,11 @@ fn password(path: &Path) -> Result<Secret, Failure> {
 
 fn warnings(args: &Start, settings: &Settings) -> Vec<String> {
     let mut warnings = Vec::new();
-    if settings.password_is_public() {
+    if settings.password_is_public() && !loopback::applies(args, settings) {
         warnings.push(
-            "PASSWORD: the group's password is the default one, which everyone knows: any node on \
-             this network can join. Give one with --password-file on every node."
+            "PASSWORD: the cluster password is the default one, which everyone knows: anyone who \
+             can reach the node port can read and change all data. Once users exist, new nodes on \
+             other hosts are refused. Start every node with the same --password-file."
                 .to_owned(),
         );
     }

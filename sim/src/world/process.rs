@@ -132,6 +132,7 @@ impl World {
             shards: self.plan.databases.as_ref().map(|plan| plan.limits),
             name: held.plan.name.clone(),
             group: held.plan.credentials.group_name(),
+            default_password: false,
             addresses: self.addresses(host, believed),
             found_where_heard: held.plan.whereabouts != Whereabouts::Told,
             seeds,

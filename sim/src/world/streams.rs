@@ -179,7 +179,11 @@ impl World {
             by.host,
             link.id(side)
         );
-        self.deliver(by.host, Input::LinkUp { link: link.id(side), peer, dialed }, false)
+        self.deliver(
+            by.host,
+            Input::LinkUp { link: link.id(side), peer, dialed, same_host: false },
+            false,
+        )
     }
 
     pub(super) fn link_down(&mut self, link: LinkRef, side: Side) -> Verdict {

@@ -353,7 +353,7 @@ fn what_one_link_told_of_a_cluster_counts_when_the_other_link_is_gone() {
         })
     };
     for link in [first, second] {
-        handle(&mut node, Some(Input::LinkUp { link, peer, dialed: None }));
+        handle(&mut node, Some(Input::LinkUp { link, peer, dialed: None, same_host: true }));
         let hello = Hello {
             name: "other".to_owned(),
             start: Start::new(1, 5),

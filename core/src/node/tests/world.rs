@@ -467,7 +467,13 @@ impl World {
             What::Packet(link, bytes) => Input::Packet { link, bytes },
             What::Datagram(from, bytes) => Input::Datagram { from, bytes },
             What::Down(link) => Input::LinkDown { link },
-            What::Up(link, peer, dialed) => Input::LinkUp { link, peer, dialed },
+            What::Up(link, peer, dialed) => {
+                let host = |machine: &Machine| machine.config.addresses.node.ip();
+                let here = host(&self.machines[due.to]);
+                let same_host =
+                    self.machines.iter().any(|m| m.disk.identity.node == peer && host(m) == here);
+                Input::LinkUp { link, peer, dialed, same_host }
+            }
             What::Failed(addr, error) => Input::DialFailed { addr, error },
             What::Refused(from) => Input::PeerRefused { from },
             What::Traffic => {

@@ -96,7 +96,7 @@ impl Peer {
 
     async fn link_up(&mut self) -> (LinkId, NodeId, Option<SocketAddr>) {
         match self.news().await {
-            NetEvent::LinkUp { link, peer, dialed } => (link, peer, dialed),
+            NetEvent::LinkUp { link, peer, dialed, .. } => (link, peer, dialed),
             other => panic!("expected LinkUp, got {other:?}"),
         }
     }

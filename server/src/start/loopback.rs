@@ -1,0 +1,53 @@
+//! The loopback default: without a cluster password, a node stays on this machine.
+
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+
+use quorate_core::NodeId;
+use quorate_core::configuration::Configuration;
+use quorate_io::config::Settings;
+use quorate_io::net::NetConfig;
+use tracing::info;
+
+use crate::cli::Start;
+use crate::exit::Failure;
+
+/// Whether the operator gave no password, no configuration file and no bind address.
+pub(super) fn applies(args: &Start, settings: &Settings) -> bool {
+    settings.password_is_public() && args.config.is_none() && args.bind.is_none()
+}
+
+/// Confines links and multicast discovery to the loopback interface.
+pub(super) fn confine(net: &mut NetConfig) {
+    net.bind = Ipv4Addr::LOCALHOST.into();
+    info!(
+        "no cluster password is set, so only nodes on this machine can join (127.0.0.1); to span \
+         machines, start every node with the same --password-file FILE"
+    );
+}
+
+/// Refuses to cut off a node whose cluster already spans machines.
+///
+/// # Errors
+/// [`Failure::Usage`] if `cluster` has a member on another host.
+pub(super) fn check_members(cluster: &Configuration, me: NodeId) -> Result<(), Failure> {
+    // The host's address may have changed since, so compare with the recorded one as well.
+    let own = cluster.servers.get(&me).map(|server| server.addresses.node.ip());
+    if own.is_some_and(|ip| ip.is_loopback()) {
+        return Ok(());
+    }
+    let is_local = |ip: IpAddr| Some(ip) == own || UdpSocket::bind((ip, 0)).is_ok();
+    let remote: Vec<String> = (cluster.servers.values())
+        .filter(|server| !is_local(server.addresses.node.ip()))
+        .map(|server| format!("{} at {}", server.name, server.addresses.node))
+        .collect();
+    if remote.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::Usage(format!(
+        "this node's cluster has members on other hosts ({}), but without a cluster password a \
+         node stays on 127.0.0.1. The node was not started and its data is unchanged. Pass the \
+         cluster's password with --password-file. If the cluster has none yet, add `--bind ::` \
+         (QUORATE_BIND=::) to listen on all interfaces with the public default password",
+        remote.join(", ")
+    )))
+}
