@@ -25,7 +25,8 @@ impl Protocol {
     pub const DOCUMENT: Self = Self(2);
     /// Whoever comes back is told what it has promised to hold: [`crate::wire::Packet::Promised`].
     pub const PROMISED: Self = Self(3);
-    /// Adds [`crate::configuration::Rejection::DefaultPassword`].
+    /// Adds [`crate::configuration::Rejection::DefaultPassword`] and
+    /// [`crate::wire::Packet::LocalPeers`].
     pub const SAFE_DEFAULTS: Self = Self(4);
     /// That of this release.
     pub const NEWEST: Self = Self(4);

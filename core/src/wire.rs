@@ -20,6 +20,7 @@ use crate::copies::{CopyMessage, CopyReport};
 use crate::engine::Transaction;
 use crate::ids::{ClusterId, ConfigVersion, Index, LogId, NodeId, Start, Term};
 use crate::measures::Measures;
+use crate::node::LocalPeers;
 use crate::raft::{Body, Message, Promise, size_of_entry};
 use crate::shard::{Hashed, Mark, Reply, SqlKind};
 pub use kind::PacketKind;
@@ -169,6 +170,8 @@ pub enum Packet {
         /// By log; at most [`LOGS_MAX`].
         logs: Vec<(LogId, Promise)>,
     },
+    /// The members that run on the same host as both sender and receiver.
+    LocalPeers(LocalPeers),
 }
 
 /// How long ago the sender heard from a node.

@@ -154,6 +154,7 @@ fn others() -> Vec<Packet> {
         Packet::Verified { log, mark, hashed: Err(NoHash::NotNow) },
         Packet::Document(Box::new(document())),
         Packet::Promised { cluster, logs: vec![(log, Promise::default())] },
+        Packet::LocalPeers(Default::default()),
     ]);
     all
 }

@@ -2,6 +2,7 @@
 //! own token.
 
 mod credentials;
+mod local;
 mod socket;
 mod way;
 
@@ -18,6 +19,7 @@ use crate::exit::Failure;
 use crate::http::OWNER_AWAY;
 use credentials::Authorization;
 pub(crate) use credentials::{asked, token_of};
+pub(crate) use local::local_node_options;
 use socket::Connected;
 use way::Way;
 pub(crate) use way::{reached, running};

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::cli::{DATA_DEFAULT, Proxy as Args, Target};
-use crate::client::token_of;
+use crate::client::{local_node_options, token_of};
 use crate::exit::Failure;
 use crate::http::{self, Proxy, Tls};
 use crate::listening::{Listening, held};
@@ -46,6 +46,8 @@ async fn serve(args: &Args, options: Options, database: Option<String>) -> Resul
         let _ = end.send(true);
     };
     signals::listen(drain, || {}, "a second signal cut requests under way short")?;
+    let to: Vec<String> =
+        options.servers.iter().map(|(host, port)| format!("{host}:{port}")).collect();
     let lends = options.token.is_some();
     let proxy = Proxy::new(options, database, ended)
         .map_err(|error| Failure::Refused(format!("no randomness: {error}")))?;
@@ -63,7 +65,7 @@ async fn serve(args: &Args, options: Options, database: Option<String>) -> Resul
     if tls.is_none() && !at.ip().is_loopback() {
         warn!(%at, "tokens and data travel readably to this port: --tls-cert and --tls-key end that");
     }
-    info!(listening = %at, to = %without_keys(&args.to), lends_token = lends, "proxy started");
+    info!(listening = %at, to = %to.join(","), lends_token = lends, "proxy started");
     // For programs that have let the system choose the port; nobody need read it.
     let _ = writeln!(std::io::stdout(), "{scheme}://{at}");
     let looked = proxy.clone();
@@ -80,8 +82,12 @@ async fn serve(args: &Args, options: Options, database: Option<String>) -> Resul
 /// The way to the cluster, and the database of drivers that name none.
 fn cluster(args: &Args) -> Result<(Options, Option<String>), Failure> {
     let usage = |problem: String| Err(Failure::Usage(problem));
-    let (mut options, database, shard) = Options::of_cluster(&args.to)
-        .map_err(|error| Failure::Usage(format!("--to {}: {error}", without_keys(&args.to))))?;
+    let data = args.data.as_deref().unwrap_or(DATA_DEFAULT.as_ref());
+    let (mut options, database, shard) = match &args.to {
+        Some(url) => Options::of_cluster(url)
+            .map_err(|error| Failure::Usage(format!("--to {}: {error}", without_keys(url))))?,
+        None => (local_node_options(data)?, None, None),
+    };
     if let Some(shard) = shard {
         return usage(format!(
             "--to: a proxy serves all shards: leave '/{shard}' out; requests name theirs by ?shard="
@@ -94,9 +100,10 @@ fn cluster(args: &Args) -> Result<(Options, Option<String>), Failure> {
         );
     }
     if options.token.is_none() {
-        let mut target = Target::of(DATA_DEFAULT.as_ref());
+        let mut target = Target::of(data);
         (target.token, target.token_file) = (args.token.clone(), args.token_file.clone());
-        options.token = token_of(&target, false)?;
+        options.token = token_of(&target, args.data.is_some())?;
+        options.token_is_local &= args.token.is_none() && args.token_file.is_none();
     }
     if let Some(file) = &args.tls_ca {
         (options.tls, options.tls_ca) = (true, Some(file.clone()));

@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_core::node::LocalAccess;
 use quorate_core::{ClusterId, Command, StopReason};
 use quorate_io::runtime::{self, Ended, Handle, Inbox, Runtime, RuntimeError};
 use quorate_io::store::{DataDir, Follows};
@@ -165,6 +166,9 @@ async fn one_after_another(
     let reason = loop {
         let mut setup = prepared.setup(http, client);
         setup.node.brings_to = brings_to;
+        let on_loopback = client.filter(|at| at.ip().is_loopback());
+        setup.node.local_access =
+            Some(LocalAccess { client: on_loopback, admin_token: token.hash() });
         let runtime = Runtime::open(setup, dir).map_err(unopened)?;
         if let Some(cluster) = runtime.configuration().filter(|_| prepared.loopback_default) {
             loopback::check_members(cluster, runtime.id())?;

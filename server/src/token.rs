@@ -5,6 +5,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use quorate_core::configuration::TokenHash;
+
 /// The file's name in the data directory.
 pub(crate) const FILE: &str = "admin.token";
 
@@ -33,8 +35,7 @@ impl Token {
         let private = fs::metadata(file).ok()?.permissions().mode() & 0o077 == 0;
         let text = fs::read_to_string(file).ok()?;
         let token = text.trim_end();
-        let whole = token.len() == DIGITS && token.bytes().all(|b| b.is_ascii_hexdigit());
-        (private && whole).then(|| Self(token.to_owned()))
+        (private && has_admin_format(token)).then(|| Self(token.to_owned()))
     }
 
     fn new() -> io::Result<Self> {
@@ -55,11 +56,26 @@ impl Token {
         fs::rename(&aside, path(data))
     }
 
+    /// The hash by which other members on this host recognize the token.
+    pub(crate) fn hash(&self) -> TokenHash {
+        hash(&self.0)
+    }
+
     /// Whether `given` is the token. Takes the same time wherever the difference is.
     pub(crate) fn is(&self, given: &str) -> bool {
         let (a, b) = (self.0.as_bytes(), given.as_bytes());
         a.len() == b.len() && a.iter().zip(b).fold(0, |diff, (x, y)| diff | (x ^ y)) == 0
     }
+}
+
+/// The hash under which a token is stored and compared.
+pub(crate) fn hash(token: &str) -> TokenHash {
+    TokenHash(*blake3::hash(token.as_bytes()).as_bytes())
+}
+
+/// Whether `token` has the form of an admin token.
+pub(crate) fn has_admin_format(token: &str) -> bool {
+    token.len() == DIGITS && token.bytes().all(|b| b.is_ascii_hexdigit())
 }
 
 /// 256 random bits, in hexadecimal digits.

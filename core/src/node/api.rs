@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::OwnCopy;
+use super::{LocalAccess, LocalPeers, OwnCopy};
 use crate::configuration::{
     Addresses, ConfigCommand, Configuration, Defaults, Registration, Rejection, Role,
 };
@@ -83,6 +83,8 @@ pub struct NodeConfig {
     pub group: String,
     /// Whether the cluster password is the public default, which authenticates no peer.
     pub default_password: bool,
+    /// Shared with members on the same host, so that local clients can fail over to them.
+    pub local_access: Option<LocalAccess>,
     /// Where it is reached, as far as is known; [`Input::Moved`] replaces them.
     pub addresses: Addresses,
     /// Whether others are to look for it where its announcements come from: that address works between
@@ -659,6 +661,8 @@ pub enum Event {
         /// The address that the node advertises.
         peer: SocketAddr,
     },
+    /// The table of members on this host has changed.
+    LocalPeers(LocalPeers),
     /// There is no quorum any more; repeated when those missing change.
     NoQuorum(NoQuorum),
     /// There is a quorum again.
@@ -804,6 +808,7 @@ impl NodeConfig {
             name: None,
             group: group.to_owned(),
             default_password: false,
+            local_access: None,
             addresses: Addresses {
                 node: SocketAddr::from(([127, 0, 0, 1], port)),
                 client: None,

@@ -36,6 +36,8 @@ pub(super) struct Link {
     pub welcomed: bool,
     pub info: Option<Info>,
     pub info_sent: Option<Info>,
+    /// Whether the peer has been sent the current `LocalPeers` table.
+    pub local_peers_sent: bool,
     /// The newest document that was sent, to a peer that is not in it.
     pub document_sent: ConfigVersion,
     /// Since when it is open.
@@ -168,6 +170,7 @@ impl Node {
             welcomed: false,
             info: None,
             info_sent: None,
+            local_peers_sent: false,
             document_sent: ConfigVersion::ZERO,
             up: self.now,
             heard: self.now,

@@ -22,6 +22,7 @@ mod dropped;
 mod joining;
 mod leaving;
 mod links;
+mod local_peers;
 mod measuring;
 mod merge;
 mod orders;
@@ -60,6 +61,7 @@ use crate::storage::{Identity, Recovered, RecoveredLog, StorageOp};
 use crate::time::Time;
 use crate::wire::{self, Packet};
 pub use document::decode_command;
+pub use local_peers::{LocalAccess, LocalPeers};
 pub use orders::{CopyOrder, OwnCopy};
 use persist::Then;
 
@@ -93,6 +95,7 @@ pub struct Node {
     told_infos: Option<report::Basis>,
 
     links: links::Links,
+    local_peers: LocalPeers,
     dialer: dialer::Dialer,
     detector: detector::Detector,
     discovery: discovery::Discovery,
@@ -142,6 +145,7 @@ impl Node {
             // Started without a name some day, it goes by the last one that it was given.
             identity.name.clone_from(&config.name);
         }
+        let local_peers = LocalPeers::new(identity.node, number, config.local_access);
         let mut node = Self {
             config,
             rng,
@@ -163,6 +167,7 @@ impl Node {
             told_no_quorum: None,
             told_infos: None,
             links: links::Links::remembering(peer_starts),
+            local_peers,
             dialer: dialer::Dialer::default(),
             detector: detector::Detector::default(),
             discovery: discovery::Discovery::default(),
@@ -393,6 +398,7 @@ impl Node {
                     self.send_info(link);
                 }
             }
+            Packet::LocalPeers(peers) => self.on_local_peers(link, peers),
             Packet::Document(document) => self.on_document(*document),
             Packet::Raft { cluster, log, message } => {
                 let ours = Some(cluster) == self.identity.cluster;

@@ -101,13 +101,13 @@ impl Node {
         let info = self.info_for(link.peer, link.info.as_ref());
         self.send_document(id);
         let Some(link) = self.links.all.get(&id) else { return };
-        if link.info_sent.as_ref() == Some(&info) {
-            return;
+        if link.info_sent.as_ref() != Some(&info) {
+            if let Some(link) = self.links.all.get_mut(&id) {
+                link.info_sent = Some(info.clone());
+            }
+            self.send_packet(id, &Packet::Info(info));
         }
-        if let Some(link) = self.links.all.get_mut(&id) {
-            link.info_sent = Some(info.clone());
-        }
-        self.send_packet(id, &Packet::Info(info));
+        self.send_local_peers(id);
     }
 
     /// Tells every peer what has changed since it was last told.

@@ -93,7 +93,7 @@ impl PacketKind {
         // An enum is encoded as its variant's number, below 128 in one byte.
         let Some((variant, rest)) = bytes.split_first() else { return Self::Unknown };
         match variant {
-            0..=3 | 18 => Self::Links,
+            0..=3 | 18 | 19 => Self::Links,
             4 => Self::of_log(rest),
             5 => Self::Alive,
             6 | 7 => Self::Requests,
@@ -134,6 +134,7 @@ impl Packet {
         match self {
             Self::Document(_) => Protocol::DOCUMENT,
             Self::Promised { .. } => Protocol::PROMISED,
+            Self::LocalPeers(_) => Protocol::SAFE_DEFAULTS,
             _ => Protocol::FIRST,
         }
     }
@@ -146,6 +147,7 @@ impl Packet {
             | Self::Welcome { .. }
             | Self::Stale(_)
             | Self::Info(_)
+            | Self::LocalPeers(_)
             | Self::Promised { .. } => PacketKind::Links,
             Self::Raft { message, .. } => match &message.body {
                 Body::PreVote { .. }

@@ -41,8 +41,8 @@ pub(super) enum Arrival {
 #[derive(Clone)]
 pub(super) struct Way {
     pub(super) token: Option<Arc<str>>,
-    /// Where it is shown, if it is one server's own.
-    pub(super) token_of: Arc<[SocketAddr]>,
+    /// Whether the token must stay on this host.
+    pub(super) token_is_local: bool,
     pub(super) tls: Option<TlsConnector>,
     /// The file with the authorities that are trusted, if not the system's are.
     pub(super) authorities: Option<Arc<Path>>,
@@ -65,13 +65,10 @@ impl Way {
         }
     }
 
-    /// What a server is shown.
-    fn token_for(&self, to: SocketAddr) -> Option<String> {
-        let token = self
-            .token
-            .as_deref()
-            .filter(|_| self.token_of.is_empty() || self.token_of.contains(&to));
-        token.map(str::to_owned)
+    /// The token to send on `stream`, which is connected to `to`.
+    fn token_for(&self, stream: &TcpStream, to: SocketAddr) -> Option<String> {
+        let local = to.ip().is_loopback() || stream.local_addr().is_ok_and(|at| at.ip() == to.ip());
+        self.token.as_deref().filter(|_| local || !self.token_is_local).map(str::to_owned)
     }
 
     /// For whom a certificate may be. Of a server that was not named by its name the cluster's word is taken: it
@@ -120,17 +117,19 @@ async fn connect(
     let own = way.own.as_ref().filter(|(at, _)| *at == to).map(|(_, tls)| tls);
     let Some(tls) = own.or(way.tls.as_ref()) else {
         let stream = dial(to, &mut outgoing).await?;
-        return talk(id, stream, way.token_for(to), outgoing, arrivals).await;
+        let token = way.token_for(&stream, to);
+        return talk(id, stream, token, outgoing, arrivals).await;
     };
     let mut expected = way.expected(to).into_iter().peekable();
     while let Some(name) = expected.next() {
         let stream = dial(to, &mut outgoing).await?;
+        let token = way.token_for(&stream, to);
         let secured = tokio::select! {
             secured = tls.connect(name, stream) => secured,
             () = closed(&mut outgoing) => return Err(GIVEN_UP.to_owned()),
         };
         match secured {
-            Ok(stream) => return talk(id, stream, way.token_for(to), outgoing, arrivals).await,
+            Ok(stream) => return talk(id, stream, token, outgoing, arrivals).await,
             Err(error) if is_for_another(&error) && expected.peek().is_some() => {}
             Err(error) => return Err(format!("no TLS came about: {error}")),
         }

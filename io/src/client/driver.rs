@@ -110,14 +110,21 @@ const LOOK_UP_AGAIN: Duration = Duration::from_secs(5);
 /// The servers by the names that they were given by. Where they are may change while all of them are down.
 pub(super) struct Lookup {
     servers: Arc<[(String, u16)]>,
+    known: Arc<Layout>,
     due: Instant,
     under_way: Option<JoinHandle<Option<BTreeMap<SocketAddr, String>>>>,
 }
 
 impl Lookup {
-    pub(super) fn new(servers: Vec<(String, u16)>) -> Self {
+    pub(super) fn new(servers: Vec<(String, u16)>, known: Arc<Layout>) -> Self {
         let due = Instant::now() + LOOK_UP_AGAIN;
-        Self { servers: servers.into(), due, under_way: None }
+        Self { servers: servers.into(), known, due, under_way: None }
+    }
+
+    /// The addresses to start from: the `resolved` names and the servers of the known layout.
+    pub(super) fn seeds(&self, resolved: &BTreeMap<SocketAddr, String>) -> Vec<SocketAddr> {
+        let known = self.known.servers.iter().filter_map(|server| server.address);
+        resolved.keys().copied().chain(known).collect()
     }
 
     /// Waits until it is time, and until somebody is found. May be given up at any time, and gone on with.
@@ -203,7 +210,7 @@ impl Driver {
                     self.handle(Input::Timer);
                 }
                 names = self.lookup.again(), if lost => {
-                    let seeds = names.keys().copied().collect();
+                    let seeds = self.lookup.seeds(&names);
                     self.way.names = Arc::new(names);
                     self.way.trust_again();
                     self.handle(Input::Seeds(seeds));
@@ -296,7 +303,11 @@ impl Driver {
                 Output::Dial(id, address) => {
                     let (send, outgoing) = mpsc::unbounded_channel();
                     self.connections.insert(id, Connection { address, send, heard: false });
-                    let called = self.view.borrow().layout.name_at(address).map(str::to_owned);
+                    let layout = self.view.borrow().layout.clone();
+                    let called = layout
+                        .name_at(address)
+                        .or(self.lookup.known.name_at(address))
+                        .map(str::to_owned);
                     let (way, arrive) = (Way { called, ..self.way.clone() }, self.arrive.clone());
                     tokio::spawn(connection::run(id, address, way, outgoing, arrive));
                 }

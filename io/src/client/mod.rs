@@ -157,8 +157,10 @@ pub struct Options {
     pub servers: Vec<(String, u16)>,
     /// A user's token, or the node's admin token.
     pub token: Option<String>,
-    /// The addresses of the server whose admin token it is, if it is one: no other is shown it.
-    pub token_of: Vec<SocketAddr>,
+    /// Send the token only to servers on this host. Set this for an admin token.
+    pub token_is_local: bool,
+    /// A layout that another client has learned. Its servers are tried in addition to `servers`.
+    pub known_layout: Arc<Layout>,
     /// Which server is asked.
     pub strategy: Strategy,
     /// The data centre that the client is in: its servers come first.
@@ -184,7 +186,8 @@ impl Options {
         Self {
             servers,
             token: None,
-            token_of: Vec::new(),
+            token_is_local: false,
+            known_layout: Arc::default(),
             strategy: Strategy::default(),
             data_center: None,
             reading: Reading::default(),
@@ -406,10 +409,11 @@ impl Client {
     ) -> Result<Self, ConnectError> {
         let names = resolve(&options.servers).await?;
         let tls = if options.tls { Some(tls::connector(options.tls_ca.as_deref())?) } else { None };
+        let lookup = Lookup::new(options.servers, options.known_layout);
         let config = ClientConfig {
             strategy: options.strategy,
             data_center: options.data_center,
-            ..ClientConfig::new(names.keys().copied().collect())
+            ..ClientConfig::new(lookup.seeds(&names))
         };
         let mut seed = [0; 32];
         getrandom::fill(&mut seed).map_err(|_| ConnectError::Random)?;
@@ -419,18 +423,19 @@ impl Client {
             Some(at) => Some((at, tls::unverified()?)),
             None => None,
         };
-        let token_of = options.token_of.into();
-        let way =
-            Way { token, token_of, tls, authorities, own, names: Arc::new(names), called: None };
+        let token_is_local = options.token_is_local;
+        let way = Way {
+            token,
+            token_is_local,
+            tls,
+            authorities,
+            own,
+            names: Arc::new(names),
+            called: None,
+        };
         let (asks, inbox) = mpsc::channel(ASKS_MAX);
         let (tell, view) = watch::channel(View::default());
-        let driver = Driver::new(
-            |now| Machine::new(config, seed, now),
-            way,
-            Lookup::new(options.servers),
-            inbox,
-            tell,
-        );
+        let driver = Driver::new(|now| Machine::new(config, seed, now), way, lookup, inbox, tell);
         tokio::spawn(driver.run());
         Ok(Self {
             asks,

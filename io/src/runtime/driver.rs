@@ -572,6 +572,7 @@ impl Runtime {
                 layout.term = term;
             }),
             Event::Owner { log, node, term } => owners.push((log, (node, term))),
+            Event::LocalPeers(peers) => inbox.publish(|layout| layout.local_peers = peers),
             Event::Copies(copies) => inbox.publish(|layout| layout.copies = copies),
             _ => {}
         }

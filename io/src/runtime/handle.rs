@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_core::configuration::Configuration;
+use quorate_core::configuration::{Configuration, TokenHash};
 use quorate_core::copies::CopyReport;
 use quorate_core::engine::Fault;
 use quorate_core::measures::Measures;
-use quorate_core::node::SqlRequest;
+use quorate_core::node::{LocalPeers, SqlRequest};
 use quorate_core::shard::{Reply as SqlReply, ShardId};
 use quorate_core::{Command, LogId, NodeId, Reply, Status, StopReason, Term};
 use thiserror::Error;
@@ -36,6 +36,8 @@ pub struct Layout {
     pub owners: BTreeMap<LogId, (NodeId, Term)>,
     /// The copies that are not whole.
     pub copies: Vec<(LogId, NodeId, CopyReport)>,
+    /// The members on this host. Only their addresses are passed on to clients.
+    pub local_peers: LocalPeers,
 }
 
 /// The node has stopped: nobody is there to answer.
@@ -203,6 +205,16 @@ impl Handle {
     #[must_use]
     pub fn configuration(&self) -> Option<Arc<Configuration>> {
         self.layout.borrow().configuration.clone()
+    }
+
+    /// Whether `token` is the admin token of a member on this host.
+    #[must_use]
+    pub fn is_local_admin_token(&self, token: TokenHash) -> bool {
+        let layout = self.layout.borrow();
+        layout
+            .configuration
+            .as_ref()
+            .is_some_and(|config| layout.local_peers.accepts(token, config))
     }
 
     /// The changes of the layout from now on. A listener that lags more than 64 behind is told so

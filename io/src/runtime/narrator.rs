@@ -72,7 +72,7 @@ impl Narrator {
                 "a peer with a restored or cloned data directory was sent away; it can come back \
                  with `quorate start --new-identity`"
             ),
-            Event::Copies(_) => {}
+            Event::Copies(_) | Event::LocalPeers(_) => {}
             Event::Owner { log, node, term } => {
                 debug!(log = log.0, owner = self.name(*node), term = term.0, "a shard has an owner")
             }

@@ -17,9 +17,9 @@ Examples:
   quorate shell demo < tables.sql                 one statement after the other, up to the first error
   echo 'SELECT * FROM t;' | quorate shell demo --mode csv
 
-When the node in use goes, the shell goes on with another one: no statement is lost, and none is
-done twice. It speaks with the port for clients (quorate start --client). A node's admin token, which
---data finds, is good on that node alone; with a user's token any node will do.")]
+If its node fails, the shell fails over to another; each statement is applied exactly once. With
+--data it uses the node's admin token, which the cluster's nodes on this machine accept. To fail
+over to other machines, use a user's token and open their client ports (quorate start --client).")]
 pub(crate) struct Shell {
     /// The database, and the shard unless it is `main`: DB or DB/SHARD [default: the only one there is]
     pub(crate) database: Option<String>,

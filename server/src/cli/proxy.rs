@@ -11,6 +11,7 @@ use super::LogFormat;
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
+  quorate proxy --data a                           a cluster on this machine; no token needed
   quorate proxy --to quorate://db1,db2             then use http://127.0.0.1:8081/db/NAME/
   quorate proxy --to quorate://db1,db2/demo        drivers whose URL names no database mean demo
   quorate proxy --to quorate://db1 --tls-ca ca.pem --token-file app.token
@@ -22,13 +23,18 @@ nothing is done; 504 says that it is not known.
 
 The cluster judges each request by the token that it brings. With --token the proxy lends its own to those
 that bring none: to whoever may connect, by an IP address or as localhost (a page in a browser could come by
-any other name). A user's token is good at every node; a node's admin token is good on that node alone.
+any other name). A user's token is good at every node; an admin token only on its node's host.
 SIGTERM or SIGINT (Ctrl-C) lets open requests finish, for 15 seconds at most.")]
 pub(crate) struct Proxy {
     /// The cluster, by some of its servers: `quorate://HOST[:PORT],HOST[/DB][?key=value]`; keys:
     /// strategy, data-center, reading, tls, tls-ca
     #[arg(long, env = "QUORATE_TO", value_name = "URL", hide_env_values = true)]
-    pub(crate) to: String,
+    #[arg(required_unless_present = "data")]
+    pub(crate) to: Option<String>,
+    /// The data directory of a running node on this machine, instead of --to. Unless a token is
+    /// given, requests without one use the node's admin token
+    #[arg(long, value_name = "DIR", conflicts_with = "to")]
+    pub(crate) data: Option<PathBuf>,
     /// Where to serve: IP:PORT
     #[arg(long, env = "QUORATE_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:8081")]
     pub(crate) listen: SocketAddr,

@@ -19,12 +19,13 @@ pub(super) struct Told {
 pub(super) type Layouts = watch::Receiver<Told>;
 
 /// Follows what the node knows, until it ends.
-pub(super) fn follow(handle: Handle) -> Layouts {
+/// If the port is `on_loopback`, every client is local and is also told other loopback ports.
+pub(super) fn follow(handle: Handle, on_loopback: bool) -> Layouts {
     let (tell, layouts) = watch::channel(Told::default());
     tokio::spawn(handle.follow(move |known| {
         // Before it is told: whoever reads what was told last does not wait for this.
         let never = tell.borrow().copies.is_empty();
-        let next = Told { layout: layout(known), copies: copies(known, never) };
+        let next = Told { layout: layout(known, on_loopback), copies: copies(known, never) };
         tell.send_if_modified(|told| {
             let is_new = *told != next;
             if is_new {
@@ -36,10 +37,16 @@ pub(super) fn follow(handle: Handle) -> Layouts {
     layouts
 }
 
-fn layout(known: &Known) -> Bytes {
+fn layout(known: &Known, on_loopback: bool) -> Bytes {
     let mut frame = BytesMut::new();
     if let Some(document) = &known.configuration {
-        wire::frame(&ToClient::Layout(Layout::of(document, &known.owners)), &mut frame);
+        let mut layout = Layout::of(document, &known.owners);
+        if on_loopback {
+            for server in &mut layout.servers {
+                server.address = server.address.or(known.local_peers.client_address(server.node));
+            }
+        }
+        wire::frame(&ToClient::Layout(layout), &mut frame);
     }
     frame.freeze()
 }

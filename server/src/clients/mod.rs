@@ -35,7 +35,7 @@ pub(crate) async fn serve(
     tls: Option<TlsAcceptor>,
     ended: watch::Receiver<bool>,
 ) {
-    let layouts = layouts::follow(app.handle().clone());
+    let layouts = layouts::follow(app.handle().clone(), listening.address.ip().is_loopback());
     let connection = |stream, from| {
         client(app.clone(), stream, from, tls.clone(), layouts.clone(), ended.clone())
     };

@@ -1,13 +1,12 @@
 //! The way to a cluster: a URL with any of its servers, or the data directory of a node on this machine.
 
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use quorate_io::client::{Client, Options};
 
 use super::errors::unconnected;
 use crate::cli::{Shell, Target};
-use crate::client::{reached, running, token_of};
+use crate::client::{local_node_options, token_of};
 use crate::databases::named;
 use crate::exit::Failure;
 
@@ -38,7 +37,7 @@ pub(super) async fn connect(args: &Shell) -> Result<Connected, Failure> {
             shard = shard.or(shard_of_url);
             (options, None)
         }
-        None => (of_directory(&args.data)?, Some(args.data.clone())),
+        None => (local_node_options(&args.data)?, Some(args.data.clone())),
     };
     let target = Target {
         data: args.data.clone(),
@@ -52,9 +51,7 @@ pub(super) async fn connect(args: &Shell) -> Result<Connected, Failure> {
     // The token of a URL was written by hand as well, but for one place only.
     if options.token.is_none() {
         options.token = token_of(&target, data.is_some())?;
-        if args.token.is_some() || args.token_file.is_some() {
-            options.token_of.clear();
-        }
+        options.token_is_local &= args.token.is_none() && args.token_file.is_none();
     }
     if let Some(file) = &args.tls_ca {
         (options.tls, options.tls_ca) = (true, Some(file.clone()));
@@ -78,24 +75,6 @@ fn for_database(url: &str, args: &Shell) -> String {
     };
     let hosts = rest.split('/').next().unwrap_or_default();
     format!("{scheme}{hosts}/{database}{query}")
-}
-
-fn of_directory(data: &Path) -> Result<Options, Failure> {
-    let present = running(data)?;
-    let shown = data.display();
-    let Some(listening) = present.client else {
-        return Err(Failure::NoNode(format!(
-            "the node on {shown} (process {}) was started with --client off: start it with a port for \
-             clients, or name another node with --url quorate://HOST:PORT/DATABASE",
-            present.pid
-        )));
-    };
-    let at = reached(listening);
-    let mut options = Options::new(vec![(at.ip().to_string(), at.port())]);
-    (options.tls, options.own) = (present.tls, Some(at));
-    // As the cluster calls it, too.
-    options.token_of = vec![at, SocketAddr::new(present.address.ip(), at.port())];
-    Ok(options)
 }
 
 #[cfg(test)]

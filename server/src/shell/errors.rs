@@ -103,8 +103,8 @@ pub(crate) fn undone(error: &Error, layout: &Layout) -> String {
         }
         Error::TimedOut { last } => format!("it was not done in the time that it had: {last}"),
         Error::Denied(reason) => format!(
-            "{reason}. Nothing was done. A node's admin token is good on that node alone: with a user's \
-             token (`quorate user token add NAME`) the shell goes on at any"
+            "{reason}. No changes were made. An admin token is valid only on its node's host; a \
+             user's token (`quorate user token add NAME`) is valid everywhere"
         ),
         other => other.to_string(),
     }

@@ -64,6 +64,7 @@ pub(super) fn prepare(args: &Start) -> Result<Prepared, Failure> {
         name: args.name.clone(),
         group: settings.group.clone(),
         default_password: settings.password_is_public(),
+        local_access: None,
         // Known when the port is bound.
         addresses: NodeConfig::loopback("", 0).addresses,
         found_where_heard: false,

@@ -20,7 +20,7 @@ pub(super) const CLASSES: [&str; 10] = [
 ];
 
 /// The names of all kinds and the place of their class, in the order of their numbers.
-pub(super) const KINDS: [(&str, u8); 41] = [
+pub(super) const KINDS: [(&str, u8); 42] = [
     ("announcement", 9),
     ("dial", 1),
     ("hello", 1),
@@ -62,6 +62,7 @@ pub(super) const KINDS: [(&str, u8); 41] = [
     ("copies for clients", 5),
     ("document", 2),
     ("promised", 1),
+    ("local peers", 1),
 ];
 
 /// The numbers of a message.
@@ -124,6 +125,7 @@ impl From<&Packet> for Facts {
             Packet::Measured { .. } => Self::of(28),
             Packet::Document(_) => Self::of(39),
             Packet::Promised { logs, .. } => Self { count: Some(logs.len()), ..Self::of(40) },
+            Packet::LocalPeers(_) => Self::of(41),
         }
     }
 }

@@ -133,6 +133,7 @@ impl World {
             name: held.plan.name.clone(),
             group: held.plan.credentials.group_name(),
             default_password: false,
+            local_access: None,
             addresses: self.addresses(host, believed),
             found_where_heard: held.plan.whereabouts != Whereabouts::Told,
             seeds,

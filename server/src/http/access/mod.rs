@@ -48,7 +48,7 @@ use self::refusals::{Denied, denied, may_not};
 use self::still::Judged;
 use self::tokens::Tokens;
 use super::{App, refuse};
-use crate::token::Token;
+use crate::token::{self, Token};
 
 /// What a path asks of who wants it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -99,6 +99,8 @@ enum Proof {
     Local,
     /// The node's admin token.
     AdminToken,
+    /// The admin token of another member on this host. Valid for SQL on the client port only.
+    PeerAdminToken(TokenHash),
     /// A user's token.
     Token { user: String, token: String, hash: TokenHash },
     /// A user's password.
@@ -128,6 +130,7 @@ impl Who {
         match &self.0 {
             Proof::Local => "somebody on this machine",
             Proof::AdminToken => "the holder of the node's admin token",
+            Proof::PeerAdminToken(_) => "the holder of another node's admin token",
             Proof::Token { user, .. } | Proof::Password { user, .. } => user,
         }
     }
@@ -136,7 +139,7 @@ impl Who {
     fn role(&self, document: Option<&Configuration>) -> Option<UserRole> {
         let user = |name: &str| document.and_then(|document| document.users.get(name));
         match &self.0 {
-            Proof::Local => None,
+            Proof::Local | Proof::PeerAdminToken(_) => None,
             Proof::AdminToken => Some(UserRole::Admin),
             Proof::Token { user: name, token, hash } => {
                 let user = user(name)?;
@@ -342,8 +345,21 @@ pub(super) fn at_once(app: &App, peer: Peer, headers: &HeaderMap, need: Need) ->
 /// Why it is not let in, in words; and whether every other node would say the same.
 pub(crate) fn client(app: &App, peer: Peer, token: Option<&str>) -> Result<Who, (String, bool)> {
     let document = app.handle.configuration();
+    let foreign =
+        token.filter(|token| token::has_admin_format(token) && !app.access.admin.is(token));
+    if let Some(hash) = foreign.map(token::hash)
+        && peer.local
+        && app.handle.is_local_admin_token(hash)
+    {
+        return Ok(Who(Proof::PeerAdminToken(hash)));
+    }
     let given = token.map_or(Given::Nothing, Given::Bearer);
     let why = match app.access.known(peer, given, document.as_ref()) {
+        // Refusing makes the client try another node, instead of staying here without rights.
+        Known::Yes(Who(Proof::Local)) if foreign.is_some() => {
+            let reason = "the admin token does not belong to a cluster member on this host";
+            return Err((reason.to_owned(), app.handle.layout().coordinator.is_some()));
+        }
         Known::Yes(who) => return Ok(who),
         Known::No(Denied::Nameless) => {
             let said = "this cluster has users: give a token; an admin makes one with \
@@ -364,6 +380,9 @@ pub(crate) fn client(app: &App, peer: Peer, token: Option<&str>) -> Result<Who, 
 
 /// What somebody who was let in may do as a client now; `None`: not even look, any more.
 pub(crate) fn rights(app: &App, who: &Who) -> Option<Rights> {
+    if let Proof::PeerAdminToken(hash) = who.0 {
+        return app.handle.is_local_admin_token(hash).then_some(Rights::Write);
+    }
     let document = app.handle.configuration();
     let may = |need| who.may(need, document.as_deref());
     let all =

@@ -10,6 +10,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use quorate_core::configuration::{AccessToken, Configuration, TokenHash};
 use zeroize::Zeroizing;
 
+use crate::token::hash;
+
 /// How a token begins, so that whoever finds one in a file knows what it is.
 const PREFIX: &str = "quorate_";
 /// Longer ones are not even hashed.
@@ -74,10 +76,6 @@ pub(in crate::http) fn generate() -> io::Result<(Zeroizing<String>, TokenHash)> 
     let token = Zeroizing::new(format!("{PREFIX}{}", BASE64.encode(random.as_slice())));
     let hash = hash(&token);
     Ok((token, hash))
-}
-
-fn hash(token: &str) -> TokenHash {
-    TokenHash(*blake3::hash(token.as_bytes()).as_bytes())
 }
 
 /// Whether the token is worth nothing any more.

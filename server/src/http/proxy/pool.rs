@@ -8,10 +8,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use quorate_core::client::Layout;
 use quorate_io::client::{Client, ConnectError, Options, Reading};
 use tokio::sync::OnceCell;
 
 use super::Proxy;
+use crate::token::has_admin_format;
 
 /// Tokens that are in use at once. One more takes the place of one that was not let in, or else of the
 /// one that has been idle longest; its reads may then see less than they have seen.
@@ -43,6 +45,8 @@ pub(super) struct Pool {
     /// How they begin, but for the token.
     options: Options,
     slots: Mutex<BTreeMap<Shown, Slot>>,
+    /// Lets a new client find the cluster when the servers in `options` are down.
+    last_layout: Mutex<Arc<Layout>>,
 }
 
 struct Slot {
@@ -55,7 +59,7 @@ struct Slot {
 
 impl Pool {
     pub(super) fn new(options: Options) -> Self {
-        Self { options, slots: Mutex::default() }
+        Self { options, slots: Mutex::default(), last_layout: Mutex::default() }
     }
 
     /// The servers to begin with, for messages.
@@ -79,7 +83,15 @@ impl Pool {
         token: Option<&str>,
     ) -> Result<Client, ConnectError> {
         let cell = self.cell(shown, Instant::now());
-        let options = Options { token: token.map(str::to_owned), ..self.options.clone() };
+        if let Some(client) = cell.get() {
+            return Ok(client.clone());
+        }
+        let options = Options {
+            token: token.map(str::to_owned),
+            token_is_local: self.options.token_is_local && token.is_some_and(has_admin_format),
+            known_layout: self.remember_layout(),
+            ..self.options.clone()
+        };
         let begin = || Client::beginning(options, "", None);
         // Whoever asks may go before slow name servers have answered; the next one finds what they said.
         let begun = tokio::spawn(async move { cell.get_or_try_init(begin).await.cloned() });
@@ -113,8 +125,22 @@ impl Pool {
         cell
     }
 
+    /// Records and returns the newest layout that any client has received.
+    fn remember_layout(&self) -> Arc<Layout> {
+        let newest = (self.slots().values())
+            .filter_map(|slot| Some(slot.client.get()?.view().layout))
+            .filter(|layout| layout.cluster.is_some())
+            .max_by_key(|layout| layout.version);
+        let mut last = self.last_layout.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(newest) = newest {
+            *last = newest;
+        }
+        Arc::clone(&last)
+    }
+
     /// Lets those go of which nobody makes use.
     fn sweep(&self, now: Instant) {
+        self.remember_layout();
         let idle = |slot: &Slot| now.saturating_duration_since(slot.used) >= IDLE_MAX;
         let left: Vec<(Shown, Slot)> = self.slots().extract_if(.., |_, slot| idle(slot)).collect();
         drop(left);

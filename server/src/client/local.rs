@@ -1,0 +1,29 @@
+//! Connects to the client port of a node that is named by its data directory.
+
+use std::path::Path;
+
+use quorate_io::client::Options;
+
+use super::{reached, running};
+use crate::exit::Failure;
+
+/// Client options for the node that runs on `data`. The caller adds the token.
+///
+/// # Errors
+/// [`Failure::NoNode`] if the node is not running or has no client port.
+pub(crate) fn local_node_options(data: &Path) -> Result<Options, Failure> {
+    let present = running(data)?;
+    let shown = data.display();
+    let Some(listening) = present.client else {
+        return Err(Failure::NoNode(format!(
+            "the node on {shown} (process {}) was started with --client off: start it with a port for \
+             clients, or name another node by its URL, quorate://HOST:PORT/DATABASE",
+            present.pid
+        )));
+    };
+    let at = reached(listening);
+    let mut options = Options::new(vec![(at.ip().to_string(), at.port())]);
+    (options.tls, options.own) = (present.tls, Some(at));
+    options.token_is_local = true;
+    Ok(options)
+}
