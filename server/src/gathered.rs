@@ -14,6 +14,7 @@ use quorate_core::{LogId, NodeId, Status, Term};
 use serde::{Deserialize, Serialize};
 
 use crate::http::{CopyNews, Progress, news};
+use crate::view::copy_status;
 
 /// What was gathered, as far as it was asked for.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
@@ -287,7 +288,7 @@ impl<'a> Told<'a> {
     }
 
     fn shards(&self, of: Option<&str>) -> Vec<ShardRow> {
-        let copies = news(self.configuration, &self.status.copies);
+        let copies = news(self.configuration, &self.status.copies, &self.status.unreachable);
         let mut by_shard: BTreeMap<(&str, &str), Vec<&CopyNews>> = BTreeMap::new();
         for copy in &copies {
             by_shard.entry((&copy.database, &copy.shard)).or_default().push(copy);
@@ -354,7 +355,8 @@ impl<'a> Told<'a> {
             (CopyStatus::Synchronizing, None) => "s".to_owned(),
             (CopyStatus::NotAvailable, None) => "-".to_owned(),
         };
-        CopyCell { server, mark, status: status.to_string(), progress }
+        let status = copy_status(status, node, &self.status.unreachable);
+        CopyCell { server, mark, status, progress }
     }
 
     fn is_away(&self, node: NodeId) -> bool {

@@ -8,10 +8,10 @@ use std::fmt::Write;
 use comfy_table::{Attribute, Cell, Color, ContentArrangement, Table, presets};
 use indicatif::HumanBytes;
 use quorate_core::State;
-use quorate_core::configuration::{Registration, Role, ServerStatus};
+use quorate_core::configuration::{Registration, Role};
 
 use crate::http::CopyNews;
-use crate::view::{ServerView, StatusView, Unserved};
+use crate::view::{ServerHealth, ServerView, StatusView, Unserved};
 pub(crate) use parts::Screen;
 
 /// How many addresses of refused peers are shown.
@@ -132,8 +132,9 @@ fn registration(server: &ServerView) -> &'static str {
 
 fn status(server: &ServerView, colors: bool) -> Cell {
     let (text, color) = match server.status {
-        ServerStatus::Online => ("ONLINE", Color::Green),
-        ServerStatus::Away => ("AWAY", Color::Yellow),
+        ServerHealth::Online => ("ONLINE", Color::Green),
+        ServerHealth::Away => ("AWAY", Color::Yellow),
+        ServerHealth::Unreachable => ("UNREACHABLE", Color::Red),
     };
     if colors { Cell::new(text).fg(color) } else { Cell::new(text) }
 }
@@ -239,7 +240,7 @@ fn reasons(view: &StatusView) -> Vec<String> {
     let away: Vec<&str> = view
         .servers
         .iter()
-        .filter(|s| s.status == ServerStatus::Away)
+        .filter(|s| s.status == ServerHealth::Away)
         .map(|s| s.name.as_str())
         .collect();
     if !away.is_empty() {

@@ -89,6 +89,26 @@ pub(crate) struct Unserved {
     pub(crate) why: String,
 }
 
+/// A server's recorded status, corrected by the answering node's own observation.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
+pub(crate) enum ServerHealth {
+    /// Up, as far as the answering node knows.
+    Online,
+    /// Recorded as down.
+    Away,
+    /// Not responding, and there is no quorum to record that.
+    Unreachable,
+}
+
+/// The status to show for the copy on `node`, which the configuration has as `recorded`.
+pub(crate) fn copy_status(recorded: CopyStatus, node: NodeId, unreachable: &[NodeId]) -> String {
+    if recorded != CopyStatus::Offline && unreachable.contains(&node) {
+        return "UNREACHABLE".to_owned();
+    }
+    recorded.to_string()
+}
+
 /// One server.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct ServerView {
@@ -100,8 +120,8 @@ pub(crate) struct ServerView {
     pub(crate) role: Role,
     /// Static or dynamic.
     pub(crate) registration: Registration,
-    /// There or awaited.
-    pub(crate) status: ServerStatus,
+    /// Whether it is up.
+    pub(crate) status: ServerHealth,
     /// Where other nodes reach it.
     pub(crate) address: SocketAddr,
     /// Where clients reach it.
@@ -214,7 +234,9 @@ impl StatusView {
             damaged: status.damaged,
             start: status.start.map(|s| s.number),
             log: LogView { term: status.term.0, last: status.last_index, commit: status.commit },
-            copies: configuration.map(|c| unwhole(c, &status.copies)).unwrap_or_default(),
+            copies: configuration
+                .map(|c| unwhole(c, &status.copies, &status.unreachable))
+                .unwrap_or_default(),
             unserved: configuration.map(unserved).unwrap_or_default(),
             counters: status.counters.into(),
             warnings,
@@ -258,8 +280,12 @@ fn needed_by(status: &Status) -> Vec<String> {
     status.needed_by.iter().map(name).collect()
 }
 
-fn unwhole(configuration: &Configuration, copies: &[(LogId, NodeId, CopyReport)]) -> Vec<CopyNews> {
-    let mut all = news(configuration, copies);
+fn unwhole(
+    configuration: &Configuration,
+    copies: &[(LogId, NodeId, CopyReport)],
+    unreachable: &[NodeId],
+) -> Vec<CopyNews> {
+    let mut all = news(configuration, copies, unreachable);
     all.retain(|copy| copy.state != "whole");
     all
 }
@@ -292,7 +318,11 @@ fn servers(configuration: &Configuration, status: &Status) -> Vec<ServerView> {
         name: server.name.clone(),
         role: server.role,
         registration: server.registration,
-        status: server.status,
+        status: match server.status {
+            ServerStatus::Online if status.unreachable.contains(id) => ServerHealth::Unreachable,
+            ServerStatus::Online => ServerHealth::Online,
+            ServerStatus::Away => ServerHealth::Away,
+        },
         address: server.addresses.node,
         client: server.addresses.client,
         http: server.addresses.http,
@@ -434,7 +464,7 @@ impl LayoutView {
             servers,
             databases: configuration.databases.keys().cloned().collect(),
             shards: shards(configuration, layout),
-            copies: unwhole(configuration, &layout.copies),
+            copies: unwhole(configuration, &layout.copies, &[]),
         }
     }
 }

@@ -756,6 +756,9 @@ pub struct Status {
     pub needed_by: Vec<LogId>,
     /// Nodes heard from, and how many milliseconds ago.
     pub heard_ms: BTreeMap<NodeId, u64>,
+    /// Servers that are recorded as online but cannot be reached from here. Empty while there is a
+    /// coordinator, which records failed servers as away.
+    pub unreachable: Vec<NodeId>,
     /// Addresses whose nodes refused this one or were refused of late.
     pub refused: Vec<SocketAddr>,
     /// The last reason for which the cluster would not let this node in.

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::{Event, NoQuorum, Node, Output, State, Status};
-use crate::configuration::Rejection;
+use crate::configuration::{Rejection, ServerStatus};
 use crate::ids::{ClusterId, ConfigVersion, Index, LinkId, LogId, NodeId};
 use crate::raft::Raft;
 use crate::wire::{Info, Packet};
@@ -179,6 +179,25 @@ impl Node {
         self.out.push_back(Output::Event(event));
     }
 
+    /// Whether `node` is this node, or is connected and was heard from recently.
+    pub(super) fn is_reachable(&self, node: NodeId) -> bool {
+        let limit = self.config.timings.election_max * 2;
+        let recent = self.detector.last(node).is_some_and(|at| self.now.since(at) < limit);
+        node == self.id() || recent && self.links.usable(node).is_some()
+    }
+
+    fn unreachable_servers(&self) -> Vec<NodeId> {
+        if self.raft.as_ref().is_some_and(|raft| raft.leader().is_some()) {
+            return Vec::new();
+        }
+        (self.document.iter().flat_map(|config| &config.servers))
+            .filter(|(id, server)| {
+                server.status == ServerStatus::Online && !self.is_reachable(**id)
+            })
+            .map(|(id, _)| *id)
+            .collect()
+    }
+
     /// What this node knows, for people.
     #[must_use]
     pub fn status(&self, now: crate::time::Time) -> Status {
@@ -206,6 +225,7 @@ impl Node {
             heard_ms: heard
                 .map(|(n, at)| (*n, u64::try_from(now.since(*at).as_millis()).unwrap_or(u64::MAX)))
                 .collect(),
+            unreachable: self.unreachable_servers(),
             refused: self.dialer.refused(now),
             join_refused: self.joining.refused.clone(),
             split_with: self.merge.split_with.keys().copied().collect(),

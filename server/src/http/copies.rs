@@ -22,6 +22,7 @@ use super::admin::answer;
 use super::body::GivenOrDefault;
 use super::sql::OfShard;
 use super::{App, refuse};
+use crate::view::copy_status;
 
 /// How long a backup waits to know what was acknowledged, and as long for the copy to hold it.
 const CATCH_UP: Duration = Duration::from_secs(2);
@@ -101,6 +102,7 @@ pub(crate) struct SyncNews {
 pub(crate) fn news(
     configuration: &Configuration,
     copies: &[(LogId, NodeId, CopyReport)],
+    unreachable: &[NodeId],
 ) -> Vec<CopyNews> {
     let mut all = Vec::new();
     let shards = configuration.shards_by_log();
@@ -118,7 +120,7 @@ pub(crate) fn news(
                 database: shard.database_name.to_owned(),
                 shard: shard.name.to_owned(),
                 server: configuration.name_of(*node),
-                status: status.to_string(),
+                status: copy_status(*status, *node, unreachable),
                 lsn: report.applied.0,
                 state: state.to_owned(),
                 lacks,
@@ -150,7 +152,7 @@ pub(super) async fn list(State(app): State<App>, Path(database): Path<String>) -
         let message = format!("there is no database '{database}'; `quorate db list` lists them");
         return refuse(StatusCode::NOT_FOUND, &message);
     }
-    let mut all = news(configuration, &status.copies);
+    let mut all = news(configuration, &status.copies, &status.unreachable);
     all.retain(|copy| copy.database == database);
     add_own(&mut all, configuration, &status);
     Json(all).into_response()

@@ -19,6 +19,7 @@ use super::body::Given;
 use super::preview::{self, Preview};
 use super::written::Written;
 use super::{App, refuse};
+use crate::view::copy_status;
 
 /// The body of `/admin/db` and of `/admin/db/preview`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -114,15 +115,24 @@ pub(crate) struct ShardView {
 }
 
 pub(super) async fn list(State(app): State<App>) -> Response {
-    match &app.handle.layout().configuration {
-        Some(configuration) => Json(views(configuration)).into_response(),
+    let status = match app.status().await {
+        Ok(status) => status,
+        Err(response) => return response,
+    };
+    match &status.configuration {
+        Some(configuration) => Json(views(configuration, &status.unreachable)).into_response(),
         None => in_no_cluster(),
     }
 }
 
 pub(super) async fn show(State(app): State<App>, Path(name): Path<String>) -> Response {
-    let Some(configuration) = app.handle.layout().configuration else { return in_no_cluster() };
-    let view = views(&configuration).into_iter().find(|view| view.name == name);
+    let status = match app.status().await {
+        Ok(status) => status,
+        Err(response) => return response,
+    };
+    let Some(configuration) = status.configuration else { return in_no_cluster() };
+    let view =
+        views(&configuration, &status.unreachable).into_iter().find(|view| view.name == name);
     let (Some(mut view), Some(held)) = (view, configuration.databases.get(&name)) else {
         return refuse(StatusCode::NOT_FOUND, &unknown(&name).to_string());
     };
@@ -138,7 +148,7 @@ fn unknown(name: &str) -> Rejection {
     Rejection::UnknownDatabase { name: name.chars().take(80).collect() }
 }
 
-fn views(configuration: &Configuration) -> Vec<DatabaseView> {
+fn views(configuration: &Configuration, unreachable: &[NodeId]) -> Vec<DatabaseView> {
     let mut views: BTreeMap<&str, DatabaseView> = BTreeMap::new();
     for shard in configuration.shards() {
         let view = views.entry(shard.database_name).or_insert_with(|| DatabaseView {
@@ -148,7 +158,7 @@ fn views(configuration: &Configuration) -> Vec<DatabaseView> {
             awaited_from: None,
             config: None,
         });
-        view.shards.insert(shard.name.to_owned(), shard_view(shard));
+        view.shards.insert(shard.name.to_owned(), shard_view(shard, unreachable));
     }
     // Their names are nobody else's.
     views.extend(configuration.bringing.values().flat_map(|bringing| {
@@ -166,9 +176,13 @@ fn views(configuration: &Configuration) -> Vec<DatabaseView> {
     views.into_values().collect()
 }
 
-fn shard_view(shard: ShardRef<'_>) -> ShardView {
+fn shard_view(shard: ShardRef<'_>, unreachable: &[NodeId]) -> ShardView {
     let name = |node| shard.document.name_of(node);
-    let copies = shard.shard.copies.iter().map(|(node, status)| (name(*node), status.to_string()));
+    let copies = shard
+        .shard
+        .copies
+        .iter()
+        .map(|(node, status)| (name(*node), copy_status(*status, *node, unreachable)));
     let owner = shard.preferred_owner();
     let caretaker = shard.preferred_leader().filter(|_| owner.is_none());
     ShardView {

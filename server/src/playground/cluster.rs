@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use quorate_core::State;
-use quorate_core::configuration::{ServerStatus, UserRole};
+use quorate_core::configuration::UserRole;
 use quorate_io::client::Options;
 
 use super::DATABASE;
@@ -19,7 +19,7 @@ use crate::client::Client;
 use crate::commands::changed;
 use crate::exit::Failure;
 use crate::http::{ChangeAnswer, DatabaseRequest, UserAnswer, UserRequest};
-use crate::view::StatusView;
+use crate::view::{ServerHealth, StatusView};
 
 /// How long the nodes may take to become one cluster.
 const FORM_MAX: Duration = Duration::from_secs(60);
@@ -69,7 +69,7 @@ pub(super) fn start(dir: &Path, count: usize, over: &AtomicBool) -> Result<Vec<N
 fn is_whole(view: &StatusView, count: usize) -> bool {
     view.state == State::Member
         && view.servers.len() == count
-        && view.servers.iter().all(|server| server.voter && server.status == ServerStatus::Online)
+        && view.servers.iter().all(|server| server.voter && server.status == ServerHealth::Online)
         && view.no_quorum.is_none()
         && view.coordinator.is_some()
 }

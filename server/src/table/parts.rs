@@ -3,12 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
-use quorate_core::configuration::ServerStatus;
 use quorate_core::measures::Tally;
 
 use super::grid::{Grid, Row, wrapped};
 use crate::gathered::{LatencyShown, MARKS, PairLatency, PairMessages, ShardRow, Tallies, Writes};
-use crate::view::StatusView;
+use crate::view::{ServerHealth, StatusView};
 
 /// How wide the terminal is, if there is one, and whether it shows colors.
 #[derive(Clone, Copy, Debug)]
@@ -21,9 +20,10 @@ pub(crate) struct Screen {
 fn servers(view: &StatusView) -> Vec<(String, String)> {
     let silent = |name: &str| view.gathered.unanswered.iter().any(|one| one.server == name);
     let state = |name: &str, status| match status {
-        ServerStatus::Away => "AWAY",
-        ServerStatus::Online if silent(name) => "silent",
-        ServerStatus::Online => "",
+        ServerHealth::Away => "AWAY",
+        ServerHealth::Unreachable => "UNREACHABLE",
+        ServerHealth::Online if silent(name) => "silent",
+        ServerHealth::Online => "",
     };
     let all = view.servers.iter();
     all.map(|s| (s.name.clone(), state(&s.name, s.status).to_owned())).collect()

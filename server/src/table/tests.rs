@@ -9,7 +9,7 @@ use crate::view::{CountersView, ExpectView, LogView, QuorumView};
 
 const PIPE: Screen = Screen { width: None, colors: false };
 
-fn server(name: &str, port: u16, status: ServerStatus) -> ServerView {
+fn server(name: &str, port: u16, status: ServerHealth) -> ServerView {
     ServerView {
         id: format!("{port:08}{:024}", 0),
         name: name.to_owned(),
@@ -29,7 +29,7 @@ fn server(name: &str, port: u16, status: ServerStatus) -> ServerView {
 }
 
 pub(super) fn view() -> StatusView {
-    let (online, away) = (ServerStatus::Online, ServerStatus::Away);
+    let (online, away) = (ServerHealth::Online, ServerHealth::Away);
     StatusView {
         node: format!("{:032}", 1),
         name: "db1".to_owned(),

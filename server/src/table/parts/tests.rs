@@ -12,7 +12,7 @@ fn view(count: u16) -> StatusView {
         name: format!("db{number}"),
         role: Role::Master,
         registration: Registration::Static,
-        status: if number + 1 == count { ServerStatus::Away } else { ServerStatus::Online },
+        status: if number + 1 == count { ServerHealth::Away } else { ServerHealth::Online },
         address: ([10, 0, 0, 1], 2434).into(),
         client: None,
         http: None,
