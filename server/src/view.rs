@@ -243,30 +243,6 @@ impl StatusView {
             gathered: Gathered::default(),
         }
     }
-
-    /// Why the node is not ready to serve its cluster; `None`: it is.
-    pub(crate) fn unready(&self) -> Option<String> {
-        if self.damaged {
-            return Some(
-                "damaged: part of a log is unreadable; this node takes no part there".into(),
-            );
-        }
-        if self.state != State::Member {
-            let why = self.join_refused.as_deref();
-            let why = why.map(|w| format!(": the cluster refused: {w}")).unwrap_or_default();
-            return Some(format!("not a member yet: {}{why}", self.state));
-        }
-        if !self.needed_by.is_empty() {
-            return Some("an operator has taken this server out of the cluster".into());
-        }
-        if let Some(no_quorum) = &self.no_quorum {
-            return Some(format!("NoQuorum: {no_quorum}"));
-        }
-        if let Some(ExpectView { missing, expected }) = self.expect.filter(|e| e.missing > 0) {
-            return Some(format!("--expect {expected}: {missing} more servers must join"));
-        }
-        None
-    }
 }
 
 fn needed_by(status: &Status) -> Vec<String> {

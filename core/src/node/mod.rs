@@ -30,6 +30,7 @@ mod persist;
 mod present;
 mod promises;
 mod reach;
+mod readiness;
 mod report;
 mod requests;
 mod restore;
@@ -64,6 +65,7 @@ pub use document::decode_command;
 pub use local_peers::{LocalAccess, LocalPeers};
 pub use orders::{CopyOrder, OwnCopy};
 use persist::Then;
+pub use readiness::{NotReady, ReadyFor};
 
 /// One node of a cluster. See the crate's documentation for the contract.
 #[derive(Debug)]

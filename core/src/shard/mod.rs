@@ -23,6 +23,7 @@
 
 mod answers;
 mod api;
+mod catch_up;
 mod copy;
 mod entry;
 mod failing;
@@ -102,6 +103,7 @@ pub struct Shard {
     name: Option<Name>,
     writer: writer::Writer,
     follow: follow::Follow,
+    catch_up: catch_up::CatchUp,
     retain: retain::Retain,
     reads: reads::Reads,
     restore: restore::Restore,
@@ -153,6 +155,7 @@ impl Shard {
             name,
             writer: writer::Writer::default(),
             follow: follow::Follow::default(),
+            catch_up: catch_up::CatchUp::default(),
             retain,
             reads: reads::Reads::default(),
             restore: restore::Restore::default(),
@@ -197,6 +200,12 @@ impl Shard {
     #[must_use]
     pub fn applied(&self) -> Index {
         self.follow.applied
+    }
+
+    /// Whether the copy has applied everything that was committed while it had no leader.
+    #[must_use]
+    pub fn has_caught_up(&self) -> bool {
+        self.catch_up.is_reached(self.applied())
     }
 
     /// Whether the configuration says that the copy serves.
@@ -249,6 +258,7 @@ impl Shard {
             return;
         }
         self.now = now;
+        self.catch_up.receive(&self.raft, &message);
         self.raft.receive(now, from, message);
         self.drive();
     }
@@ -428,6 +438,7 @@ impl Shard {
         self.watch_engine();
         self.heal();
         self.watch_office();
+        self.catch_up.observe(&self.raft);
         self.follow_log();
         self.resolve();
         self.put_wanted();

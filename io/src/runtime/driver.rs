@@ -440,6 +440,10 @@ impl Runtime {
                 let _ = answer.send(self.node.status(self.clock.now()));
                 None
             }
+            Ask::Readiness(traffic, database, answer) => {
+                let _ = answer.send(self.node.readiness(traffic, database.as_deref()));
+                None
+            }
             Ask::Measures(answer) => {
                 let measures = self.node.measures(self.clock.now(), self.transport.traffic());
                 let _ = answer.send(measures);

@@ -7,7 +7,7 @@ use quorate_core::configuration::{Configuration, TokenHash};
 use quorate_core::copies::CopyReport;
 use quorate_core::engine::Fault;
 use quorate_core::measures::Measures;
-use quorate_core::node::{LocalPeers, SqlRequest};
+use quorate_core::node::{LocalPeers, NotReady, ReadyFor, SqlRequest};
 use quorate_core::shard::{Reply as SqlReply, ShardId};
 use quorate_core::{Command, LogId, NodeId, Reply, Status, StopReason, Term};
 use thiserror::Error;
@@ -56,6 +56,7 @@ pub struct SqlAnswer {
 
 pub(super) enum Ask {
     Status(oneshot::Sender<Status>),
+    Readiness(ReadyFor, Option<String>, oneshot::Sender<Result<(), NotReady>>),
     Measures(oneshot::Sender<Measures>),
     Command(Box<Command>, oneshot::Sender<Reply>),
     Sql(Box<SqlRequest>, oneshot::Sender<SqlAnswer>),
@@ -125,6 +126,20 @@ impl Handle {
     pub async fn status(&self) -> Result<Status, Stopped> {
         let (answer, answered) = oneshot::channel();
         self.asks.send(Ask::Status(answer)).await.map_err(|_| Stopped)?;
+        answered.await.map_err(|_| Stopped)
+    }
+
+    /// Whether the node can serve `traffic`, in general or for one database.
+    ///
+    /// # Errors
+    /// [`Stopped`] if the node has stopped. The inner error says why it is not ready.
+    pub async fn readiness(
+        &self,
+        traffic: ReadyFor,
+        database: Option<String>,
+    ) -> Result<Result<(), NotReady>, Stopped> {
+        let (answer, answered) = oneshot::channel();
+        self.asks.send(Ask::Readiness(traffic, database, answer)).await.map_err(|_| Stopped)?;
         answered.await.map_err(|_| Stopped)
     }
 

@@ -3,7 +3,7 @@
 //! | path | method | role | answer |
 //! |---|---|---|---|
 //! | `/healthz` | GET | open | 200 while the node runs |
-//! | `/readyz` | GET | open | 200, or 503 and the reason |
+//! | `/readyz` | GET | open | 200, or 503 and the reason; `?mode=read`, `?db=NAME` |
 //! | `/status` | GET | reader | [`StatusView`]; `?db=&latency=true&messages=true`: see [`status`] |
 //! | `/layout` | GET | reader | [`LayoutView`], or 503 before there is one |
 //! | `/events` | GET | reader | server-sent events, each a layout; the present one first |
@@ -50,6 +50,7 @@ mod metrics;
 mod news;
 mod preview;
 mod proxy;
+mod readiness;
 mod restore;
 mod server;
 mod session;
@@ -214,7 +215,7 @@ fn refuse(code: StatusCode, message: &str) -> Response {
 fn router(app: App) -> Router {
     let open = Router::new()
         .route("/healthz", get(healthz))
-        .route("/readyz", get(readyz))
+        .route("/readyz", get(readiness::serve))
         .layer(middleware::from_fn(in_time));
     // Each group has its own guard, and what is nowhere is guarded too: a path that is added is open to
     // those only for whom its group is.
@@ -304,17 +305,4 @@ async fn healthz(State(app): State<App>) -> Response {
         return refuse(StatusCode::SERVICE_UNAVAILABLE, "the node has stopped");
     }
     (StatusCode::OK, [(header::CONTENT_TYPE, "text/plain")], "ok\n").into_response()
-}
-
-async fn readyz(State(app): State<App>) -> Response {
-    match app.view().await {
-        Ok(view) => match view.unready() {
-            None => (StatusCode::OK, Json(json!({ "ready": true }))).into_response(),
-            Some(reason) => {
-                let body = json!({ "ready": false, "reason": reason });
-                (StatusCode::SERVICE_UNAVAILABLE, Json(body)).into_response()
-            }
-        },
-        Err(response) => response,
-    }
 }

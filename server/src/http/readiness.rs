@@ -1,0 +1,37 @@
+//! `GET /readyz[?mode=read][&db=NAME]`: whether this node should receive traffic.
+
+use axum::Json;
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use quorate_core::node::ReadyFor;
+use serde::Deserialize;
+use serde_json::json;
+
+use super::{App, refuse};
+
+/// The query parameters.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Probe {
+    mode: ReadyFor,
+    db: Option<String>,
+}
+
+pub(super) async fn serve(
+    State(app): State<App>,
+    probe: Result<Query<Probe>, QueryRejection>,
+) -> Response {
+    let probe = match probe {
+        Ok(Query(probe)) => probe,
+        Err(rejection) => return refuse(StatusCode::BAD_REQUEST, &rejection.body_text()),
+    };
+    let reason = match app.handle.readiness(probe.mode, probe.db).await {
+        Ok(Ok(())) => return Json(json!({ "ready": true })).into_response(),
+        Ok(Err(not_ready)) => not_ready.to_string(),
+        Err(stopped) => stopped.to_string(),
+    };
+    let body = json!({ "ready": false, "reason": reason });
+    (StatusCode::SERVICE_UNAVAILABLE, Json(body)).into_response()
+}
