@@ -1,5 +1,6 @@
 //! The lifecycle, one property a test, in a kind world.
 
+mod admission;
 mod bringing;
 mod calm;
 mod copies;
@@ -10,10 +11,12 @@ mod finding;
 mod interactive;
 mod leaving;
 mod lifecycle;
+mod local_peers;
 mod measuring;
 mod merging;
 mod moving;
 mod prefixes;
+mod readiness;
 mod releases;
 mod restore;
 mod returning;

@@ -1,0 +1,68 @@
+//! When a node reports that it is ready.
+
+use super::databases::{done, insert, keys, log, with_database, write};
+use super::lifecycle::SECOND;
+use super::world::World;
+use crate::configuration::{Defaults, QuorumRule, Settings};
+use crate::node::{NotReady, ReadyFor};
+
+fn is_ready(world: &World, node: usize) -> bool {
+    world.node(node).readiness(ReadyFor::Write, None).is_ok()
+}
+
+fn three_nodes(settings: &Settings) -> World {
+    let mut world = with_database(3, &Defaults::default(), settings);
+    world.run(SECOND * 2);
+    assert!((0..3).all(|node| is_ready(&world, node)), "{world:?}");
+    world
+}
+
+#[test]
+fn a_restarted_node_is_ready_only_once_it_has_applied_what_it_missed() {
+    // After the short outage the copy is still ONLINE; after the long one it is not.
+    for outage in [SECOND, SECOND * 8] {
+        for node in 0..3 {
+            let mut world = three_nodes(&Settings::default());
+            let log = log(&world, 0, "demo");
+            world.kill(node);
+            world.run(outage);
+            for key in 0..10 {
+                assert!(done(&write(&mut world, (node + 1) % 3, insert(key))));
+            }
+            world.machines[node].engine = SECOND / 4;
+            world.start(node);
+            assert!(world.until(SECOND * 30, |w| is_ready(w, node)), "{world:?}");
+            assert_eq!(keys(&world, node, log).len(), 10);
+        }
+    }
+}
+
+#[test]
+fn an_idle_cluster_becomes_ready_after_restarts() {
+    let mut world = three_nodes(&Settings::default());
+    for nodes in [&[0][..], &[1], &[2], &[0, 1, 2]] {
+        nodes.iter().for_each(|node| world.kill(*node));
+        nodes.iter().for_each(|node| world.start(*node));
+        assert!(world.until(SECOND * 10, |w| (0..3).all(|n| is_ready(w, n))), "{world:?}");
+    }
+}
+
+#[test]
+fn a_copy_that_is_not_deployed_automatically_is_not_awaited() {
+    let mut world = three_nodes(&Settings { auto_deploy: false, ..Settings::default() });
+    let new = world.add("n3", Defaults::default());
+    world.start(new);
+    assert!(world.until(SECOND * 10, |w| is_ready(w, new)), "{world:?}");
+}
+
+#[test]
+fn an_unmet_write_quorum_leaves_a_node_ready_for_reads_only() {
+    let mut world = three_nodes(&Settings { write_quorum: QuorumRule::All, ..Settings::default() });
+    world.kill(2);
+    world.run(SECOND * 8);
+    let unavailable = NotReady::Unavailable { unavailable: 1, total: 1 };
+    for node in [world.node(0), world.node(1)] {
+        assert_eq!(node.readiness(ReadyFor::Write, None), Err(unavailable.clone()));
+        assert_eq!(node.readiness(ReadyFor::Read, None), Ok(()));
+    }
+}
