@@ -192,7 +192,7 @@ fn a_second_signal_stops_at_once() {
     nodes[0].terminate();
     eventually("it has heard the first", Duration::from_secs(20), || {
         let log = nodes[0].log();
-        if log.contains("a second signal stops at once") { Ok(()) } else { Err(log) }
+        if log.contains("a second signal stops immediately") { Ok(()) } else { Err(log) }
     });
     assert_eq!(nodes[0].stop(), 130, "{}", nodes[0].log());
 }
