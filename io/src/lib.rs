@@ -17,3 +17,6 @@ pub mod net;
 #[cfg(feature = "node")]
 pub mod runtime;
 pub mod store;
+
+#[cfg(feature = "node")]
+use quorate_sqlite as _;
