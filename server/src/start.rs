@@ -88,19 +88,25 @@ pub(crate) fn places(most: u32) -> u32 {
     u32::try_from(files / 4).map_or(most, |share| share.clamp(8, most))
 }
 
-/// Has the system kill this process when the one that has started it ends, however it does.
+/// Arranges for this process to exit when `parent` does, even if the parent is killed.
 fn end_with(parent: u32) -> Result<(), Failure> {
-    use rustix::process::{Signal, getppid, set_parent_process_death_signal};
-    let failed = |error| Failure::Refused(format!("--ends-with {parent}: {error}"));
-    set_parent_process_death_signal(Some(Signal::KILL)).map_err(failed)?;
-    // It may have ended before.
-    let is = getppid().map(|pid| pid.as_raw_nonzero().get().unsigned_abs());
-    if is == Some(parent) {
-        return Ok(());
+    use std::os::unix::process::parent_id;
+    #[cfg(target_os = "linux")]
+    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
+        .map_err(|error| Failure::Refused(format!("--ends-with {parent}: {error}")))?;
+    // The parent may have exited before the signal was requested.
+    if parent_id() != parent {
+        return Err(Failure::Refused(format!("--ends-with {parent}: not the parent process")));
     }
-    Err(Failure::Refused(format!(
-        "--ends-with {parent}: that is not what has started this process"
-    )))
+    if cfg!(not(target_os = "linux")) {
+        std::thread::spawn(move || {
+            while parent_id() == parent {
+                std::thread::sleep(std::time::Duration::from_millis(200));
+            }
+            std::process::exit(1);
+        });
+    }
+    Ok(())
 }
 
 async fn node(args: &Start) -> Result<(), Failure> {

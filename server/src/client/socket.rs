@@ -19,6 +19,7 @@ use ureq::unversioned::transport::{
 use ureq::{Agent, Error, Timeout};
 
 /// A machine that has acknowledged nothing for so long is gone.
+#[cfg(target_os = "linux")]
 const GONE: Duration = Duration::from_secs(60);
 /// While nothing is on its way it is asked this often whether it is there.
 const ASK: Duration = Duration::from_secs(10);
@@ -66,6 +67,7 @@ impl Connector for Dialer {
         stream.set_nodelay(true)?;
         let socket = SockRef::from(&stream);
         socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(ASK).with_interval(ASK))?;
+        #[cfg(target_os = "linux")]
         socket.set_tcp_user_timeout(Some(GONE))?;
         let (input, output) = (to.config.input_buffer_size(), to.config.output_buffer_size());
         Ok(Some(Socket { stream, buffers: LazyBuffers::new(input, output), answering: false }))

@@ -52,7 +52,13 @@ pub(crate) fn become_its_owner(data: &Path) -> Result<(), Failure> {
     let (shown, user) = (data.display(), owner.uid());
     eprintln!("quorate: {shown} belongs to the user {user}: going on as that one");
     let mut args = std::env::args_os();
-    let mut command = Command::new("/proc/self/exe");
+    // The link in /proc also works if the owner cannot enter the executable's directory.
+    let program = if cfg!(target_os = "linux") {
+        "/proc/self/exe".into()
+    } else {
+        std::env::current_exe().unwrap_or_else(|_| "quorate".into())
+    };
+    let mut command = Command::new(program);
     command.arg0(args.next().unwrap_or_else(|| "quorate".into())).args(args);
     let error = command.uid(user).gid(owner.gid()).exec();
     Err(Failure::Refused(format!(
