@@ -81,6 +81,12 @@ pub(crate) enum Command {
     Restore(Restore),
     /// Go on alone with what one stopped node has, after a quorum was lost for good
     Recover(Recover),
+    /// Print a shell completion script
+    #[command(after_help = "Example:\n  source <(quorate completions bash)")]
+    Completions {
+        /// The shell to generate the script for
+        shell: clap_complete::Shell,
+    },
 }
 
 /// `quorate start`.
@@ -284,6 +290,9 @@ pub(crate) struct Status {
     /// As JSON, for programs
     #[arg(long)]
     pub(crate) json: bool,
+    /// First wait until the node is running and ready for writes, for 60 seconds unless given
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "60")]
+    pub(crate) wait: Option<u64>,
     /// Go on showing it until stopped
     #[arg(long)]
     pub(crate) watch: bool,

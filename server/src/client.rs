@@ -85,6 +85,22 @@ impl Client {
         self.get_within(path, ANSWER_MAX_WAIT)
     }
 
+    /// Probes `/readyz`.
+    ///
+    /// # Errors
+    /// [`Failure::NoNode`] if the node does not respond, [`Failure::NoQuorum`] if it is not ready.
+    pub(crate) fn check_ready(&self) -> Result<(), Failure> {
+        let request = self.agent.get(format!("{}/readyz", self.url));
+        let request = request.config().timeout_global(Some(ANSWER_MAX_WAIT)).build();
+        let mut response =
+            request.call().map_err(|error| Failure::NoNode(self.unreached(&error).to_string()))?;
+        if response.status().is_success() {
+            return Ok(());
+        }
+        let reason = response.body_mut().read_to_string().unwrap_or_default();
+        Err(Failure::NoQuorum(format!("the node at {} is not ready: {}", self.at, reason.trim())))
+    }
+
     /// As [`Client::get`], of a node that may take so long to answer.
     ///
     /// # Errors

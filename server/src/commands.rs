@@ -2,11 +2,12 @@
 
 use std::io::{self, IsTerminal, Write};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use clap::CommandFactory as _;
 use serde_json::json;
 
-use crate::cli::{Role, Server, Status, Stop};
+use crate::cli::{Cli, Role, Server, Status, Stop, Target};
 use crate::client::Client;
 use crate::exit::Failure;
 use crate::http::{ChangeAnswer, ChangeRequest, StopAnswer, ToDo};
@@ -18,6 +19,9 @@ const CLEAR: &str = "\x1b[2J\x1b[H";
 
 /// `quorate status`.
 pub(crate) fn status(args: &Status) -> Result<(), Failure> {
+    if let Some(seconds) = args.wait {
+        wait_until_ready(&args.target, Duration::from_secs(seconds))?;
+    }
     if !args.watch {
         return show(&Client::find(&args.target)?.get(&args.path())?, args, false);
     }
@@ -35,6 +39,21 @@ pub(crate) fn status(args: &Status) -> Result<(), Failure> {
             }
         }
         thread::sleep(pause);
+    }
+}
+
+/// Polls `/readyz`. After `timeout`, returns the last reason why the node was not ready.
+fn wait_until_ready(target: &Target, timeout: Duration) -> Result<(), Failure> {
+    let start = Instant::now();
+    // The probe needs no credentials, so do not prompt for a password on every attempt.
+    let target = Target { user: None, ..target.clone() };
+    loop {
+        match Client::find(&target).and_then(|client| client.check_ready()) {
+            Err(Failure::NoNode(_) | Failure::NoQuorum(_)) if start.elapsed() < timeout => {
+                thread::sleep(Duration::from_millis(100));
+            }
+            result => return result,
+        }
     }
 }
 
@@ -60,8 +79,20 @@ fn show(view: &StatusView, args: &Status, again: bool) -> Result<(), Failure> {
     if again && !args.json {
         clear();
     }
+    write_stdout(text.as_bytes())
+}
+
+/// `quorate completions`.
+pub(crate) fn completions(shell: clap_complete::Shell) -> Result<(), Failure> {
+    // Buffered, because the generator panics on a write error such as a closed pipe.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "quorate", &mut script);
+    write_stdout(&script)
+}
+
+fn write_stdout(bytes: &[u8]) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+    match out.write_all(bytes).and_then(|()| out.flush()) {
         // The reader of a pipe has seen enough.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => std::process::exit(0),
         other => other.map_err(|error| Failure::Refused(format!("standard output: {error}"))),

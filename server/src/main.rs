@@ -50,6 +50,7 @@ fn main() -> ExitCode {
         Command::Backup(args) => copies::backup(&args),
         Command::Restore(args) => restore::restore(&args),
         Command::Recover(args) => recover::run(&args),
+        Command::Completions { shell } => commands::completions(shell),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
