@@ -1,0 +1,47 @@
+# A three-node cluster on one Docker host. See docs/operations/install.md.
+name: quorate
+
+x-node: &node
+  build:
+    context: ..
+    dockerfile: packaging/Dockerfile
+  restart: unless-stopped
+  stop_grace_period: 60s
+  secrets: [password]
+
+x-environment: &environment
+  QUORATE_JOIN: db1,db2,db3
+  QUORATE_EXPECT: "3"
+  QUORATE_PASSWORD_FILE: /run/secrets/password
+
+services:
+  db1:
+    <<: *node
+    environment:
+      <<: *environment
+      QUORATE_NAME: db1
+    ports: ["127.0.0.1:2480:2480"]
+    volumes: ["db1:/var/lib/quorate"]
+  db2:
+    <<: *node
+    environment:
+      <<: *environment
+      QUORATE_NAME: db2
+    ports: ["127.0.0.1:2481:2480"]
+    volumes: ["db2:/var/lib/quorate"]
+  db3:
+    <<: *node
+    environment:
+      <<: *environment
+      QUORATE_NAME: db3
+    ports: ["127.0.0.1:2482:2480"]
+    volumes: ["db3:/var/lib/quorate"]
+
+volumes:
+  db1:
+  db2:
+  db3:
+
+secrets:
+  password:
+    file: secrets/password

@@ -1,0 +1,48 @@
+#!/usr/bin/env bash
+# Builds a Debian package and prints its path. Requires dpkg-dev.
+# Usage: packaging/debian/build.sh [BINARY [OUTPUT_DIRECTORY]]
+set -euo pipefail
+umask 022
+repo=$(cd "$(dirname "$0")/../.." && pwd)
+binary=${1:-$repo/target/dist/quorate}
+output=${2:-$repo/target/debian}
+if [ $# -eq 0 ]; then
+    (cd "$repo" && cargo build --locked --profile dist --package quorate --target-dir target)
+fi
+
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+root=$work/debian/quorate
+put() { mkdir -p "$(dirname "$root/$1")" && cat >"$root/$1"; }
+
+install -Ds "$binary" "$root/usr/bin/quorate"
+install -Dt "$root/DEBIAN" "$repo"/packaging/debian/{postinst,prerm,postrm}
+sed 's|/usr/local/bin/|/usr/bin/|' "$repo/packaging/quorate.service" |
+    put lib/systemd/system/quorate.service
+"$binary" completions bash | put usr/share/bash-completion/completions/quorate
+"$binary" completions zsh | put usr/share/zsh/vendor-completions/_quorate
+"$binary" completions fish | put usr/share/fish/vendor_completions.d/quorate.fish
+cat "$repo"/LICENSE-{MIT,APACHE} | put usr/share/doc/quorate/copyright
+
+version=$("$binary" --version | cut -d' ' -f2)
+architecture=$(dpkg --print-architecture)
+touch "$work/debian/control"
+libraries=$(cd "$work" && dpkg-shlibdeps -O debian/quorate/usr/bin/quorate)
+put DEBIAN/control <<CONTROL
+Package: quorate
+Version: $version
+Architecture: $architecture
+Maintainer: The Quorate developers
+Section: database
+Priority: optional
+Depends: ${libraries#*=}, passwd
+Recommends: ca-certificates
+Description: self-forming, Raft-replicated SQLite cluster
+ Quorate nodes discover each other, replicate SQLite databases and fail over
+ automatically. Applications connect with libSQL drivers or plain HTTP.
+CONTROL
+
+mkdir -p "$output"
+package=$output/quorate_${version}_$architecture.deb
+dpkg-deb --root-owner-group -Zgzip -z6 --build "$root" "$package" >&2
+echo "$package"
