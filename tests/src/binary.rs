@@ -17,7 +17,11 @@ pub fn quorate() -> &'static Path {
             let [path] = build(["quorate"], How { release, target: None, flags: None });
             path
         };
-        std::env::var_os("QUORATE_BIN").map_or_else(built, PathBuf::from)
+        // Cargo sets the second variable for the tests of the server package.
+        ["QUORATE_BIN", "CARGO_BIN_EXE_quorate"]
+            .iter()
+            .find_map(std::env::var_os)
+            .map_or_else(built, PathBuf::from)
     })
 }
 

@@ -160,6 +160,7 @@ mod tests {
 
     /// Also how to have them installed before tests run where no registry can be reached.
     #[test]
+    #[ignore = "needs npm and pip; run by tests/system.sh"]
     fn drivers_are_installed_once_and_their_scripts_can_be_run() {
         // Read and compiled, and nothing written: where a compiled file would go is not ours to say.
         let compiles = ["-c", "import sys; p = sys.argv[1]; compile(open(p).read(), p, 'exec')"];

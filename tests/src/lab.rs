@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use crate::binary::quorate;
 use crate::limit::Limit;
-use crate::net::Namespace;
+use crate::net::{Namespace, free_port};
 use crate::node::Node;
 use crate::view::View;
 use crate::wait::eventually;
@@ -31,6 +31,13 @@ pub struct Lab {
 }
 
 impl Lab {
+    /// Runs nodes on this machine's loopback interface, without root. They use their own group
+    /// and ports, so they never meet other nodes on the machine.
+    #[must_use]
+    pub fn unprivileged() -> Self {
+        Self::of(vec![Arc::new(Namespace::current())], None)
+    }
+
     /// One host with a loopback interface: its nodes differ by port and directory.
     ///
     /// # Panics
@@ -108,10 +115,16 @@ impl Lab {
     /// A node of any name, on host `number` of a wire, counted from 1.
     #[must_use]
     pub fn named(&self, name: &str, number: usize) -> Node {
-        let (space, flags) = match self.wire {
+        let (space, mut flags) = match self.wire {
             Some(_) => (&self.hosts[number - 1], vec!["--bind".to_owned(), "::".to_owned()]),
             None => (&self.hosts[0], vec!["--bind".to_owned(), "127.0.0.1".to_owned()]),
         };
+        if !space.isolated {
+            let group = blake3::hash(self.dir.path().as_os_str().as_encoded_bytes()).to_hex();
+            flags.push(format!("--group={group:.16}"));
+            flags
+                .extend(["port", "http", "client"].map(|flag| format!("--{flag}={}", free_port())));
+        }
         Node::new(name, self.dir.path(), space.clone(), flags)
     }
 

@@ -10,11 +10,10 @@
 //! nodes[2].kill();
 //! ```
 //!
-//! Nothing leaves the laboratory: every node runs in a namespace that it makes itself, with a
-//! loopback interface or a bridge between namespaces and no way out. It needs root and iproute2;
-//! where they are missing a test fails, it is never skipped. Dropping a laboratory ends its
-//! processes and removes its namespaces; what a killed test left behind, the next one sweeps away. A
-//! test that hangs ends with its whole process after a quarter of an hour, and says what it waited for.
+//! Except with [`Lab::unprivileged`], nodes run in isolated network namespaces. That requires root
+//! and iproute2; without them a test fails instead of being skipped. Dropping a lab stops its
+//! processes and removes its namespaces, and the next run cleans up after a killed test. A test
+//! that hangs aborts its process after 15 minutes and reports the condition it was waiting for.
 
 pub mod binary;
 mod clusters;

@@ -1,12 +1,11 @@
 //! Network namespaces, made with iproute2 and removed when dropped.
 
 use std::fs::File;
+use std::net::{TcpStream, UdpSocket};
 use std::path::Path;
 use std::process::Command;
 use std::sync::Once;
 use std::sync::atomic::{AtomicU32, Ordering};
-
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// How the namespaces of these tests begin: `qrt-PID-N`.
 const PREFIX: &str = "qrt-";
@@ -15,9 +14,16 @@ const PREFIX: &str = "qrt-";
 #[derive(Debug)]
 pub(crate) struct Namespace {
     pub(crate) name: String,
+    /// False for the namespace of the test process, which is never entered, changed or removed.
+    pub(crate) isolated: bool,
 }
 
 impl Namespace {
+    /// The namespace of the test process. Using it needs no privileges.
+    pub(crate) fn current() -> Self {
+        Self { name: String::new(), isolated: false }
+    }
+
     /// With nothing but a loopback interface.
     pub(crate) fn new() -> Self {
         static SWEEP: Once = Once::new();
@@ -26,13 +32,14 @@ impl Namespace {
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let name = format!("{PREFIX}{}-{number}", std::process::id());
         ip(&["netns", "add", &name]);
-        let space = Self { name };
+        let space = Self { name, isolated: true };
         space.ip(&["link", "set", "lo", "up"]);
         space
     }
 
     /// `ip` inside of it.
     pub(crate) fn ip(&self, args: &[&str]) {
+        assert!(self.isolated, "tests must not reconfigure the host network");
         let mut all = vec!["-n", self.name.as_str()];
         all.extend_from_slice(args);
         ip(&all);
@@ -40,6 +47,9 @@ impl Namespace {
 
     /// A command that will run inside of it, under the process id it is given at its start.
     pub(crate) fn command(&self, program: &Path) -> Command {
+        if !self.isolated {
+            return Command::new(program);
+        }
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.name]).arg(program);
         command
@@ -47,12 +57,18 @@ impl Namespace {
 
     /// Runs `work` on a thread that is inside of it.
     pub(crate) fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        if !self.isolated {
+            return work();
+        }
         let file = File::open(Path::new("/run/netns").join(&self.name)).expect("the namespace");
         std::thread::scope(|scope| {
             let thread = scope.spawn(move || {
-                use std::os::fd::AsFd;
-                move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))
-                    .expect("entering a namespace needs root");
+                #[cfg(target_os = "linux")]
+                rustix::thread::move_into_link_name_space(
+                    std::os::fd::AsFd::as_fd(&file),
+                    Some(rustix::thread::LinkNameSpaceType::Network),
+                )
+                .expect("entering a namespace needs root");
                 work()
             });
             thread.join().expect("the work inside does not panic")
@@ -62,8 +78,21 @@ impl Namespace {
 
 impl Drop for Namespace {
     fn drop(&mut self) {
-        let _ = Command::new("ip").args(["netns", "del", &self.name]).output();
+        if self.isolated {
+            let _ = Command::new("ip").args(["netns", "del", &self.name]).output();
+        }
     }
+}
+
+/// Reserves a loopback TCP port below the ephemeral range, so a node can restart on it.
+pub(crate) fn free_port() -> u16 {
+    let reserve = |port: &u16| {
+        // Holding the UDP port of the same number until exit excludes other tests and processes.
+        let address = ("127.0.0.1", *port);
+        UdpSocket::bind(address).map(std::mem::forget).is_ok()
+            && TcpStream::connect(address).is_err()
+    };
+    (12_000..20_000).find(reserve).expect("a free loopback port")
 }
 
 /// Runs `ip` and insists that it succeeds.

@@ -4,6 +4,7 @@ mod filter;
 mod frames;
 mod handshake;
 mod multicast;
+#[cfg(target_os = "linux")]
 mod namespaces;
 mod traffic;
 mod transport;

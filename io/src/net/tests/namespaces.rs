@@ -166,6 +166,7 @@ async fn chat(node: u128, config: NetConfig, events: &Sender<NetEvent>, stopped:
 }
 
 #[test]
+#[ignore = "needs root; run by tests/system.sh"]
 fn multicast_goes_on_after_an_interface_was_down_and_after_it_was_made_anew() {
     let wire = Wire::new("m");
     let a = Remote::start(wire.a(), 1, config());
@@ -194,6 +195,7 @@ fn multicast_goes_on_after_an_interface_was_down_and_after_it_was_made_anew() {
 }
 
 #[test]
+#[ignore = "needs root; run by tests/system.sh"]
 fn an_interface_that_comes_and_goes_between_two_looks_is_joined_again() {
     let wire = Wire::new("q");
     let a = Remote::start(wire.a(), 1, config());
@@ -224,6 +226,7 @@ fn an_interface_that_comes_and_goes_between_two_looks_is_joined_again() {
 }
 
 #[test]
+#[ignore = "needs root; run by tests/system.sh"]
 fn a_node_that_starts_before_its_interface_is_there_finds_it_later() {
     let wire = Wire::new("l");
     wire.unplug();
@@ -235,6 +238,7 @@ fn a_node_that_starts_before_its_interface_is_there_finds_it_later() {
 }
 
 #[test]
+#[ignore = "needs root; run by tests/system.sh"]
 fn a_node_on_all_addresses_advertises_the_one_that_others_reach() {
     let wire = Wire::new("d");
     let (a, b) = (wire.a(), wire.b());
@@ -284,6 +288,7 @@ impl Remote {
 }
 
 #[test]
+#[ignore = "needs root; run by tests/system.sh"]
 fn a_host_that_is_not_there_is_unreachable_after_the_connect_timeout() {
     let wire = Wire::new("t");
     let a = wire.a();

@@ -1,0 +1,31 @@
+#!/usr/bin/env bash
+# Installs the prerequisites of the system tests and runs them. Arguments filter by test name.
+# See docs/internals/testing.md.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+if [ "$(id -u)" -ne 0 ]; then
+    echo 'The system tests create network namespaces and mounts. Run them as root:' >&2
+    echo '  sudo -E env "PATH=$PATH" tests/system.sh' >&2
+    exit 2
+fi
+
+missing=()
+for pair in ip:iproute2 npm:npm chromium:chromium dpkg-shlibdeps:dpkg-dev; do
+    command -v "${pair%:*}" >/dev/null || missing+=("${pair#*:}")
+done
+python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
+if [ ${#missing[@]} -gt 0 ]; then
+    apt-get update -qq
+    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}"
+fi
+tests/install-cloud-tools.sh
+
+# These tests mostly wait, so run more of them at once than there are cores.
+export RUST_TEST_THREADS=${RUST_TEST_THREADS:-6}
+# Selecting the whole workspace reuses the build of `cargo test --workspace`.
+cargo test --workspace --locked --test loopback --no-run
+export QUORATE_BIN=${QUORATE_BIN:-$(realpath "${CARGO_TARGET_DIR:-target}/debug/quorate")}
+cargo test --workspace --locked --lib -- --ignored --skip explore "$@"
+cargo test --workspace --locked --no-fail-fast --features quorate-tests/system \
+    --test real --test simulator --test view -- "$@"

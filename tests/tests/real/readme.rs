@@ -1,0 +1,47 @@
+//! The README's quick start, run as written.
+
+use std::fs;
+use std::path::Path;
+
+use quorate_tests::{Lab, quorate};
+
+/// Turns the code blocks of the quick start into one shell script.
+fn quick_start() -> String {
+    let (_, rest) =
+        include_str!("../../../README.md").split_once("## Quick start").expect("a quick start");
+    let (section, _) = rest.split_once("\n## ").expect("a following section");
+    let mut blocks = section.split("```").skip(1).step_by(2);
+    // The binary under test stands in for the installed one.
+    assert_eq!(blocks.next(), Some("sh\ncargo install --locked --path server\n"));
+    let commands = blocks.map(|block| match block.split_once('\n').expect("a language") {
+        ("sh", commands) => commands.to_owned(),
+        ("js", code) => format!("cat > app.mjs <<'END'\n{code}END\n"),
+        (language, _) => panic!("unexpected code block: {language}"),
+    });
+    commands.collect()
+}
+
+#[test]
+fn the_quick_start_works_as_written() {
+    let lab = Lab::wired(1);
+    std::os::unix::fs::symlink(quorate(), lab.path("quorate")).unwrap();
+    // Pin the version that `npm install` selects.
+    fs::write(lab.path("package.json"), include_str!("hrana/package.json")).unwrap();
+    fs::write(lab.path("package-lock.json"), include_str!("hrana/package-lock.json")).unwrap();
+    // Only npm leaves the namespace. On a busy machine it can finish before the proxy listens.
+    let prelude = r#"
+        set -euxo pipefail
+        PATH=$PWD:$PATH
+        trap 'kill -9 $(jobs -p) || true; tail -n 30 ./*.log' EXIT
+        npm() {
+            nsenter --net=/proc/$PPID/ns/net npm --no-audit "$@"
+            timeout 60 bash -c 'until : < /dev/tcp/127.0.0.1/8081; do sleep 0.1; done'
+        }
+    "#;
+    let script = format!("{prelude}\n{}wait", quick_start());
+    let mut shell = lab.command_of(1, Path::new("bash"));
+    let output = shell.args(["-c", &script]).current_dir(lab.path("")).output().unwrap();
+    let [stdout, stderr] = [&output.stdout, &output.stderr].map(|s| String::from_utf8_lossy(s));
+    assert!(output.status.success(), "{stdout}\n{stderr}");
+    assert!(stdout.contains("\nAda, Grace, Edsger\n"), "{stdout}");
+}
