@@ -166,7 +166,7 @@ impl Board {
                 let blow = state.blows.iter().position(|blow| Some(&blow.node) == before.as_ref());
                 let after = blow.map(|at| state.blows.remove(at).at.elapsed().as_millis());
                 let after = after.map(|ms| format!(" after {ms} ms")).unwrap_or_default();
-                news.push(format!("{now} owns {DATABASE} now{after}"));
+                news.push(format!("{now} became the owner of {DATABASE}{after}"));
             }
             state.owner = owner;
         }
@@ -174,7 +174,7 @@ impl Board {
             // Mostly for a moment; that nobody is there is seen from what the writes wait.
             _ if view.using.is_none() => {}
             Some(used) => {
-                news.extend(used.follow(view).map(|said| format!("the writer: {said}")));
+                news.extend(used.follow(view).map(|said| format!("writer: {said}")));
             }
             none => *none = Some(Used::new(view)),
         }
@@ -189,7 +189,9 @@ fn changes(row: &Row, online: Option<bool>, copy: Option<CopyStatus>) -> Vec<Str
     let mut news = Vec::new();
     let name = &row.name;
     match (row.online, online) {
-        (Some(true), Some(false)) => news.push(format!("{name} is AWAY: still counted, awaited")),
+        (Some(true), Some(false)) => {
+            news.push(format!("{name} is AWAY and still counts towards the quorum"))
+        }
         (Some(false), Some(true)) => news.push(format!("{name} is ONLINE again")),
         (Some(_), None) => news.push(format!("{name} is no longer a server of the cluster")),
         (None, Some(_)) if row.copy.is_some() || row.lsn.is_some() => {
@@ -249,7 +251,7 @@ mod tests {
         let told = |board: &Board| -> Vec<String> {
             board.lock().events.drain(..).map(|(_, text)| text).collect()
         };
-        assert_eq!(told(&board), ["n1 owns demo now"]);
+        assert_eq!(told(&board), ["n1 became the owner of demo"]);
         assert!(board.lock().rows[0].owns && !board.lock().rows[1].owns);
         board.seen(&view(1, 1, 0, online));
         assert!(told(&board).is_empty());
@@ -257,16 +259,19 @@ mod tests {
         board.seen(&view(2, 2, 0, online));
         let said = told(&board);
         assert!(
-            said[0].starts_with("n2 owns demo now after ") && said[0].ends_with(" ms"),
+            said[0].starts_with("n2 became the owner of demo after ") && said[0].ends_with(" ms"),
             "{said:?}"
         );
-        assert_eq!(said[1], "the writer: n1 is gone; using n2 now");
+        assert_eq!(said[1], "writer: n1 is gone; using n2 now");
         board.seen(&view(2, 2, 1, CopyStatus::Synchronizing));
         let said = told(&board);
-        assert_eq!(said, ["n1 is AWAY: still counted, awaited", "the copy of n1 is SYNCHRONIZING"]);
+        assert_eq!(
+            said,
+            ["n1 is AWAY and still counts towards the quorum", "the copy of n1 is SYNCHRONIZING"]
+        );
         // No blow was dealt to n2: nothing is timed.
         board.seen(&view(1, 2, 0, online));
-        assert!(told(&board).contains(&"n1 owns demo now".to_owned()));
+        assert!(told(&board).contains(&"n1 became the owner of demo".to_owned()));
     }
 
     #[test]

@@ -102,8 +102,8 @@ fn listen(runtime: &Runtime, over: &Arc<AtomicBool>) -> Result<(), Failure> {
 fn sum_up(tally: &Tally) -> Result<(), Failure> {
     let Tally { written, errors, refused, lost, twice, .. } = tally;
     line(&format!(
-        "{written} writes, {errors} errors, {lost} lost, {twice} done twice; {refused} refused for want of \
-         a quorum; the longest wait {}",
+        "{written} writes, {errors} errors, {lost} lost, {twice} duplicated; {refused} refused without \
+         quorum; longest wait {}",
         screen::span(tally.longest)
     ));
     if *errors > 0 || *lost > 0 || *twice > 0 {
@@ -196,7 +196,7 @@ impl Playground {
         let data = nodes.iter().map(|node| node.data.clone()).collect();
         let looker = Looker::begin(data, Arc::clone(&board))
             .map_err(|error| Failure::Refused(format!("cannot start a thread: {error}")))?;
-        board.tell("the writer has begun");
+        board.tell("writer started");
         Ok(Self { nodes, board, looker: Some(looker), writer: Some(writer), runtime, over })
     }
 
@@ -245,12 +245,12 @@ impl Playground {
             return Err(format!("{} {problem}", node.name));
         }
         let text = match step {
-            Step::Kill(_) => "is killed".to_owned(),
-            Step::Stop(_) => "is told to stop in good order".to_owned(),
-            Step::Start(_) => "is started again".to_owned(),
+            Step::Kill(_) => "was killed".to_owned(),
+            Step::Stop(_) => "is shutting down gracefully".to_owned(),
+            Step::Start(_) => "was restarted".to_owned(),
             Step::Freeze(_, Some(span)) => format!("is frozen for {}", screen::span(span)),
             Step::Freeze(_, None) => "is frozen".to_owned(),
-            Step::Thaw(_) | Step::Wait(_) | Step::Quit => "goes on".to_owned(),
+            Step::Thaw(_) | Step::Wait(_) | Step::Quit => "resumed".to_owned(),
         };
         // Before it is done: what comes of it is told, and timed, from there on.
         self.board.tell(format!("{} {text}", node.name));

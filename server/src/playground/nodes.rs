@@ -159,7 +159,7 @@ impl Node {
         }
         if self.thaws.is_some_and(|at| Instant::now() >= at) {
             return Some(match self.thaw() {
-                Ok(()) => format!("{} goes on", self.name),
+                Ok(()) => format!("{} resumed", self.name),
                 Err(error) => format!("{} cannot go on: {error}", self.name),
             });
         }

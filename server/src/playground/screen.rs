@@ -30,7 +30,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, board: &Board, chosen: usize, note: &s
     draw_nodes(frame, above, &state, chosen);
     draw_figures(frame, middle, &state);
     draw_events(frame, below, &state);
-    let keys_shown = "1-9 choose  k kill  f freeze/go on  s start  t stop  q quit";
+    let keys_shown = "1-9 select  k kill  f freeze/resume  s start  t stop  q quit";
     let shown =
         if note.is_empty() { Line::from(keys_shown).dim() } else { Line::from(note).yellow() };
     frame.render_widget(Paragraph::new(shown), keys);
@@ -51,7 +51,7 @@ fn draw_nodes(frame: &mut Frame<'_>, area: Rect, state: &State, chosen: usize) {
     let rows = state.rows.iter().enumerate().map(|(at, row)| shown(row, at == chosen));
     let table = Table::new(rows, widths)
         .header(Shown::new(head).style(Style::new().add_modifier(Modifier::BOLD)))
-        .block(Block::bordered().title(format!(" quorate playground: the database {DATABASE} ")));
+        .block(Block::bordered().title(format!(" quorate playground: database {DATABASE} ")));
     frame.render_widget(table, area);
 }
 
@@ -76,7 +76,7 @@ fn shown(row: &Row, chosen: bool) -> Shown<'static> {
         Cell::from(if row.owns { "X" } else { "" }),
         Cell::from(copy).style(if whole { Style::new() } else { Style::new().fg(Color::Yellow) }),
         Cell::from(row.lsn.map_or_else(|| "-".to_owned(), |lsn| lsn.to_string())),
-        Cell::from(if row.used { "<- the writer" } else { "" }),
+        Cell::from(if row.used { "<- writer" } else { "" }),
     ];
     let style = if chosen { Style::new().add_modifier(Modifier::BOLD) } else { Style::new() };
     Shown::new(cells).style(style)
@@ -93,7 +93,7 @@ fn draw_figures(frame: &mut Frame<'_>, area: Rect, state: &State) {
     let waiting = waiting.map_or_else(String::new, |w| format!(", now waiting {}", span(w)));
     let refused = match tally.refused {
         0 => String::new(),
-        refused => format!("   refused for want of a quorum {refused}"),
+        refused => format!("   refused without quorum {refused}"),
     };
     let lines = vec![
         Line::from(vec![
@@ -104,7 +104,7 @@ fn draw_figures(frame: &mut Frame<'_>, area: Rect, state: &State) {
         Line::from(vec![
             Span::from(format!("read back {} of {}   lost ", tally.found, tally.expected)),
             good(tally.lost),
-            Span::from("   done twice "),
+            Span::from("   duplicated "),
             good(tally.twice),
         ]),
         Line::from(format!(
@@ -114,7 +114,7 @@ fn draw_figures(frame: &mut Frame<'_>, area: Rect, state: &State) {
         )),
         Line::from(error(tally)).red(),
     ];
-    frame.render_widget(Paragraph::new(lines).block(Block::bordered().title(" the writer ")), area);
+    frame.render_widget(Paragraph::new(lines).block(Block::bordered().title(" writer ")), area);
 }
 
 fn error(tally: &Tally) -> String {
@@ -135,10 +135,7 @@ fn draw_events(frame: &mut Frame<'_>, area: Rect, state: &State) {
     let event =
         |(at, text): &(Duration, String)| Line::from(format!("{:7.1} s  {text}", at.as_secs_f64()));
     let lines: Vec<Line<'_>> = state.events.iter().skip(from).map(event).collect();
-    frame.render_widget(
-        Paragraph::new(lines).block(Block::bordered().title(" what happened ")),
-        area,
-    );
+    frame.render_widget(Paragraph::new(lines).block(Block::bordered().title(" events ")), area);
 }
 
 #[cfg(test)]
@@ -175,7 +172,7 @@ mod tests {
             let screen = drawn(&board(nodes), (80, 24));
             for wanted in [
                 "n1    running  ONLINE   X      SYNCHRONIZING  123456",
-                "<- the write",
+                "<- write",
                 ">  n2    killed",
                 "written 4711   errors 0",
                 "lost 0",

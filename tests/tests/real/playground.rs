@@ -56,19 +56,19 @@ fn nodes_are_killed_frozen_stopped_and_started_and_no_write_fails_or_is_lost() {
     let last = said.lines().last().expect("a summary");
     assert!(before(last, "writes") > 500, "{last}");
     assert_eq!(
-        (before(last, "errors"), before(last, "lost"), before(last, "done")),
+        (before(last, "errors"), before(last, "lost"), before(last, "duplicated")),
         (0, 0, 0),
         "{last}"
     );
     for event in [
-        "n2 is killed",
-        "n2 is started again",
+        "n2 was killed",
+        "n2 was restarted",
         "n1 is frozen for 4.0 s",
-        "n1 goes on",
-        "n3 is told to stop in good order",
+        "n1 resumed",
+        "n3 is shutting down gracefully",
         "n3 has left and stopped",
-        "owns demo now after",
-        "the writer: n",
+        "became the owner of demo after",
+        "writer: n",
     ] {
         assert!(said.contains(event), "{event}: {said}");
     }
@@ -94,7 +94,7 @@ fn running(lab: &Lab, tmp: &str) -> Child {
     command.env("TMPDIR", tmp).stdin(Stdio::null()).stdout(Stdio::piped());
     let mut playground = command.spawn().expect("it runs");
     let mut said = BufReader::new(playground.stdout.take().expect("a pipe")).lines();
-    let begun = said.find(|line| line.as_ref().is_ok_and(|line| line.contains("has begun")));
+    let begun = said.find(|line| line.as_ref().is_ok_and(|line| line.contains("writer started")));
     assert!(begun.is_some(), "the writer begins");
     // Nobody reads any more: that must not keep it from ending its nodes.
     playground
@@ -143,11 +143,11 @@ fn a_person_kills_and_restarts_nodes_on_the_screen() {
     screen.until_screen("quorate playground");
     screen.until_screen("q quit");
     screen.send("2k");
-    screen.until_screen("n2 is killed");
+    screen.until_screen("n2 was killed");
     screen.send("k");
     screen.until_screen("n2 does not run");
     screen.send("s");
-    screen.until_screen("n2 is started again");
+    screen.until_screen("n2 was restarted");
     screen.until_screen("n2    running");
     screen.send("q");
     let ended = screen.end();
