@@ -15,6 +15,7 @@
 
 #[cfg(any(test, feature = "memory-engine"))]
 pub mod conformance;
+mod connection;
 #[cfg(any(test, feature = "memory-engine"))]
 pub mod memory;
 
@@ -23,6 +24,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::ids::{Index, Term};
+
+pub use connection::ConnectionState;
 
 /// A place in a shard's log. What a copy has applied is known by it, and by it alone.
 #[derive(
@@ -105,7 +108,7 @@ impl Transaction {
     /// the schema, or makes indexes or statistics anew.
     #[must_use]
     pub fn is_indivisible(&self) -> bool {
-        let [statement] = &self.statements[..] else { return false };
+        let ([statement], _) = ConnectionState::split(&self.statements) else { return false };
         let word = Statement::first_word(&statement.sql);
         INDIVISIBLE.iter().any(|known| word.eq_ignore_ascii_case(known))
     }

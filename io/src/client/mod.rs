@@ -544,6 +544,31 @@ impl Client {
         self.ask(statements, kind).await
     }
 
+    /// Runs one statement as if on a SQLite connection with the given `state`, and updates the
+    /// state. The statement is sent as by [`Client::execute`] if `writes` is true, and as by
+    /// [`Client::query`] otherwise.
+    ///
+    /// # Errors
+    /// [`enum@Error`].
+    pub async fn run_with_state(
+        &self,
+        state: &mut quorate_core::engine::ConnectionState,
+        sql: &str,
+        writes: bool,
+    ) -> Result<Rows, Error> {
+        let kind = if writes { Kind::Write } else { Kind::Read(self.reading) };
+        let mut result = self.ask(vec![Statement::new(sql), state.marker()], kind).await;
+        match &mut result {
+            Ok(done) => state.update_from_results(&mut done.rows),
+            Err(Error::Sql(error)) => {
+                state.update_from_error(&mut error.message);
+                state.autocommit_failed(error);
+            }
+            Err(_) => {}
+        }
+        result.map(|done| first(done.rows))
+    }
+
     /// Statements that are done together or not at all.
     #[must_use]
     pub fn batch(&self) -> Batch {

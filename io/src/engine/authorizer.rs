@@ -90,6 +90,8 @@ pub(super) struct Info {
     pub(super) inserts_directly: bool,
     /// It adds rows by itself: an insert in any form, or a table made of what a query returns.
     pub(super) adds: bool,
+    /// A trigger or view that it uses calls `changes()`.
+    pub(super) nested_changes_call: bool,
     /// There is a query in it.
     pub(super) selects: bool,
     /// It writes `sqlite_sequence` itself.
@@ -168,6 +170,9 @@ impl Authorizer {
         let by_trigger = context.accessor.is_some();
         if let AuthAction::Insert { table_name } = context.action {
             state.info.inserts_directly |= !by_trigger && !is_schema(table_name);
+        }
+        if let AuthAction::Function { function_name } = context.action {
+            state.info.nested_changes_call |= by_trigger && function_name == "changes";
         }
         match judge(&context.action, context.database_name, &mut state.info) {
             Ok(()) => Authorization::Allow,

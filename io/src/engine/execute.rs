@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_core::engine::{
-    Fault, Outcome, Rights, Rows, SqlError, SqlErrorKind, SqlLimits, Statement, Transaction,
+    ConnectionState, Fault, Outcome, Rights, Rows, SqlError, SqlErrorKind, SqlLimits, Statement,
+    Transaction,
 };
 use rusqlite::config::DbConfig;
 
@@ -13,7 +14,7 @@ use super::describe::described;
 use super::effects;
 use super::errors::{Stop, fault, refusal};
 use super::executor::Executor;
-use super::ffi::{clear_last_insert_rowid, has_deferred_violations, memory};
+use super::ffi::{has_deferred_violations, memory};
 use super::merging::naming;
 use super::open::{BACK, BEGIN_WRITING, FLUSH, FLUSHED, RELEASE, ROLLBACK, SAVEPOINT};
 use super::statement::{FOREIGN_KEY_CODE, ResultBytes, bind, set_lengths};
@@ -35,6 +36,17 @@ enum End {
     Left,
     /// It failed and took everything before it with it. Without an error it is left for another batch.
     Lost(Option<SqlError>),
+}
+
+impl End {
+    /// Adds the client's connection state to the reply, if there is a reply.
+    fn report(&mut self, state: ConnectionState) {
+        match self {
+            Self::Answer(outcome) => state.report(outcome),
+            Self::Lost(Some(error)) => state.report_in_error(error),
+            Self::Left | Self::Lost(None) => {}
+        }
+    }
 }
 
 /// A transaction, the first of its batch, whose effects fit no entry together with what these full-text
@@ -116,7 +128,11 @@ impl Executor {
             if at > 0 && begun.elapsed() >= Duration::from_millis(limits.batch_ms) {
                 break;
             }
-            match self.transaction(transaction, limits)? {
+            let mut end = self.transaction(transaction, limits)?;
+            if let (_, Some(_)) = ConnectionState::split(&transaction.statements) {
+                end.report(self.counters.current());
+            }
+            match end {
                 End::Answer(outcome) => outcomes.push(outcome),
                 End::Left => break,
                 End::Lost(error) => return Ok(Run::Lost(at, error)),
@@ -177,6 +193,8 @@ impl Executor {
         held_back: &[String],
         limits: &SqlLimits,
     ) -> Result<Result<End, Overfull>, Fault> {
+        let (statements, state) = ConnectionState::split(&transaction.statements);
+        self.counters.load(Some(state.unwrap_or_default()));
         let mark = self.capture().mark();
         // With nothing written before it, undoing it is undoing everything.
         let alone = self.capture().is_empty();
@@ -188,9 +206,8 @@ impl Executor {
         self.watch.begin(limits.time_ms);
         let result = memory::limited(limits.memory_bytes, || {
             let held_back = self.hold_back_merging(held_back)?;
-            clear_last_insert_rowid(&self.conn);
             self.statements.authorizer.guard(true);
-            let rows = self.statements_of(transaction, limits)?;
+            let rows = self.statements_of(statements, limits)?;
             self.allow_merging(&held_back, limits)?;
             Ok(rows)
         });
@@ -256,17 +273,17 @@ impl Executor {
     /// The statements of a transaction, and what its end demands.
     fn statements_of(
         &mut self,
-        transaction: &Transaction,
+        statements: &[Statement],
         limits: &SqlLimits,
     ) -> Result<Vec<Rows>, Stop> {
         let mut bytes = ResultBytes::new(limits);
-        let mut results = Vec::with_capacity(transaction.statements.len());
+        let mut results = Vec::with_capacity(statements.len());
         let mut seen = Seen::default();
-        for (at, statement) in transaction.statements.iter().enumerate() {
+        for (at, statement) in statements.iter().enumerate() {
             let result = self.statement(statement, limits, &mut bytes, &mut seen);
             results.push(result.map_err(|stop| numbered(stop, at))?);
         }
-        self.end(&seen, limits).map_err(|stop| numbered(stop, transaction.statements.len()))?;
+        self.end(&seen, limits).map_err(|stop| numbered(stop, statements.len()))?;
         Ok(results)
     }
 
@@ -324,7 +341,11 @@ impl Executor {
             seen.schema |= info.schema;
             return self.schema_statement(statement, &info, limits, bytes);
         }
-        let result = self.statements.run(&mut prepared, bytes);
+        if info.nested_changes_call {
+            self.align_changes()?;
+        }
+        let run = || self.statements.run(&mut prepared, bytes);
+        let result = self.counters.track(&self.conn, info.writes, run);
         drop(prepared);
         let mut rows = result?;
         self.check_capture()?;
@@ -339,6 +360,16 @@ impl Executor {
             }
         }
         Ok(rows)
+    }
+
+    /// Prepares the connection for a trigger that calls `changes()`.
+    fn align_changes(&self) -> Result<(), Stop> {
+        self.statements.authorizer.guard(false);
+        self.listen(Listen::Nothing);
+        let aligned = self.counters.align_changes(&self.conn);
+        self.listen(Listen::All);
+        self.statements.authorizer.guard(true);
+        aligned.map_err(|error| self.statements.explain(&error))
     }
 
     /// Whether what a statement did was captured whole, and in time.

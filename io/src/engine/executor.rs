@@ -9,6 +9,7 @@ use rusqlite::config::DbConfig;
 
 use super::authorizer::Authorizer;
 use super::capture::{Capture, Listen};
+use super::counters::Counters;
 use super::errors::fault;
 use super::ffi::preupdate::Observed;
 use super::open::{self, Role};
@@ -20,6 +21,7 @@ use super::watch::Watch;
 pub(super) struct Executor {
     pub(super) conn: Observed,
     pub(super) statements: Statements,
+    pub(super) counters: Counters,
     pub(super) capture: Arc<Mutex<Capture>>,
     pub(super) watch: Arc<Watch>,
     pub(super) sequences: Arc<Sequences>,
@@ -43,11 +45,13 @@ impl Executor {
         let watch = Watch::over(&mut conn)?;
         let capture = Arc::new(Mutex::new(Capture::new(Arc::clone(&watch))));
         let authorizer = install(&mut conn, &capture).map_err(|error| fault(&error))?;
+        let counters = Counters::install(&conn).map_err(|error| fault(&error))?;
         let observed = Arc::clone(&capture);
         let conn = Observed::new(conn, move |row| lock(&observed).row(row));
         let mut executor = Self {
             conn,
             statements: Statements::new(authorizer, Arc::clone(&watch)),
+            counters,
             capture,
             watch,
             sequences: Arc::default(),

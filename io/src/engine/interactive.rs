@@ -8,14 +8,15 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use quorate_core::engine::{
-    Fault, Rows, SqlError, SqlErrorKind, SqlLimits, Statement, Stepped, Transaction,
+    ConnectionState, Fault, Rows, SqlError, SqlErrorKind, SqlLimits, Statement, Stepped,
+    Transaction,
 };
 
 use super::capture::{Listen, Mark};
 use super::errors::{Stop, fault, refusal};
 use super::execute::{Batch, Seen, too_large};
 use super::executor::Executor;
-use super::ffi::clear_last_insert_rowid;
+use super::ffi::has_deferred_violations;
 use super::ffi::memory::Allowance;
 use super::merging::{HeldBack, naming};
 use super::open::{BACK, RELEASE, SAVEPOINT};
@@ -54,7 +55,7 @@ impl Executor {
         self.begin()?;
         let begun = Instant::now();
         let held_back = self.merge_first(begun, limits)?;
-        clear_last_insert_rowid(&self.conn);
+        self.counters.load(Some(ConnectionState::default()));
         Ok(Interactive {
             limits: *limits,
             begun,
@@ -75,7 +76,11 @@ impl Executor {
     ) -> Result<Stepped, Fault> {
         let mut stepped = Stepped::default();
         open.results = ResultBytes::new(&open.limits);
-        for (number, statement) in statements.statements.iter().enumerate() {
+        let (statements, state) = ConnectionState::split(&statements.statements);
+        if state.is_some() {
+            self.counters.load(state);
+        }
+        for (number, statement) in statements.iter().enumerate() {
             match self.one_step(open, statement)? {
                 Ok(rows) => stepped.rows.push(rows),
                 Err(error) => {
@@ -83,6 +88,14 @@ impl Executor {
                     stepped.lost = self.conn.is_autocommit();
                     break;
                 }
+            }
+        }
+        if state.is_some() {
+            let deferred_violation = has_deferred_violations(&self.conn);
+            let state = ConnectionState { deferred_violation, ..self.counters.current() };
+            match &mut stepped.error {
+                Some(error) => state.report_in_error(error),
+                None => state.report_in_results(&mut stepped.rows),
             }
         }
         Ok(stepped)

@@ -56,6 +56,7 @@ mod adopt;
 mod apply;
 mod authorizer;
 mod capture;
+mod counters;
 mod describe;
 mod effects;
 mod errors;

@@ -203,7 +203,6 @@ fn configure(conn: &Connection, role: Role) -> rusqlite::Result<()> {
             conn.execute_batch("PRAGMA ignore_check_constraints = ON")?;
         }
         Role::Reader => {
-            functions::refuse_of_writes(conn)?;
             conn.execute_batch(&cache(READER_KIB.min(share())))?;
             conn.execute_batch("PRAGMA query_only = ON")?;
             conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use quorate_core::engine::{
-    Fault, Outcome, Position, Reader, Rows, SqlError, SqlErrorKind, SqlLimits, Transaction,
+    ConnectionState, Fault, Outcome, Position, Reader, Rows, SqlError, SqlErrorKind, SqlLimits,
+    Transaction,
 };
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 
 use super::authorizer::Authorizer;
+use super::counters::Counters;
 use super::describe::{described, writes};
 use super::errors::{Stop, fault, refusal};
 use super::ffi::memory;
@@ -39,6 +41,7 @@ pub(crate) fn look_through(
 pub struct SqliteReader {
     conn: Connection,
     statements: Statements,
+    counters: Counters,
     watch: Arc<Watch>,
     lengths_for: u64,
     /// What the connection says of whether foreign keys are enforced, once it has been told.
@@ -57,7 +60,16 @@ impl SqliteReader {
         let watch = Watch::over(&mut conn)?;
         let authorizer = Authorizer::install(&mut conn).map_err(|error| fault(&error))?;
         let statements = Statements::new(authorizer, Arc::clone(&watch));
-        Ok(Self { conn, statements, watch, lengths_for: 0, foreign_keys: None, failed: false })
+        let counters = Counters::install(&conn).map_err(|error| fault(&error))?;
+        Ok(Self {
+            conn,
+            statements,
+            counters,
+            watch,
+            lengths_for: 0,
+            foreign_keys: None,
+            failed: false,
+        })
     }
 
     /// Statements are stopped, as those that take too long, once `closing` is set.
@@ -72,12 +84,17 @@ impl SqliteReader {
     ) -> Result<Outcome, Fault> {
         let mut bytes = ResultBytes::new(limits);
         let mut results = Vec::with_capacity(transaction.statements.len());
-        for (at, statement) in transaction.statements.iter().enumerate() {
+        let (statements, state) = ConnectionState::split(&transaction.statements);
+        self.counters.load(state);
+        for (at, statement) in statements.iter().enumerate() {
             match self.statement(statement, limits, &mut bytes) {
                 Ok(rows) => results.push(rows),
                 Err(Stop::Sql(error)) => return Ok(Err(SqlError { statement: at, ..error })),
                 Err(Stop::Fault(fault)) => return Err(fault),
             }
+        }
+        if let Some(state) = state {
+            state.report_in_results(&mut results);
         }
         Ok(Ok(results))
     }
@@ -99,7 +116,8 @@ impl SqliteReader {
             ));
         }
         bind(&mut prepared, statement, limits)?;
-        let rows = self.statements.run(&mut prepared, bytes)?;
+        let rows =
+            self.counters.track(&self.conn, false, || self.statements.run(&mut prepared, bytes))?;
         if self.watch.is_late() {
             return Err(refusal(
                 SqlErrorKind::Timeout,

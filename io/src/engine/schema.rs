@@ -56,7 +56,7 @@ impl Executor {
                 ));
             }
             bind(&mut prepared, statement, limits)?;
-            self.statements.run(&mut prepared, bytes)?
+            self.counters.track(&self.conn, false, || self.statements.run(&mut prepared, bytes))?
         };
         self.listen(Listen::Closed);
         self.check_capture()?;

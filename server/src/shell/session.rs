@@ -1,11 +1,13 @@
 //! What a shell is connected to, and what it asks there.
 
+use std::cell::Cell;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_core::client::{Layout, LayoutShard};
 use quorate_core::configuration::MAIN;
+use quorate_core::engine::ConnectionState;
 use quorate_io::client::{Client, Error, Rows, SqlErrorKind};
 use tokio::runtime::Runtime;
 
@@ -47,6 +49,8 @@ pub(super) struct Session {
     /// Ctrl-C ends a statement, and not the shell.
     pub(super) interruptible: bool,
     used: Used,
+    /// The change counters of the statements run since the database was selected.
+    connection: Cell<ConnectionState>,
 }
 
 impl Session {
@@ -69,6 +73,7 @@ impl Session {
             timer: false,
             interruptible: false,
             used,
+            connection: Cell::default(),
         };
         match database {
             Some(database) => {
@@ -99,6 +104,7 @@ impl Session {
         if layout.cluster.is_some() && layout.shard(database, shard).is_none() {
             return Err(missing(&layout, database, shard));
         }
+        self.connection.take();
         let client = self.client.database(database);
         self.client = shard.map_or_else(|| client.clone(), |shard| client.shard(shard));
         (self.database, self.shard) = (Some(database.to_owned()), shard.map(str::to_owned));
@@ -151,17 +157,19 @@ impl Session {
             return Err(FOREIGN_KEYS.to_owned().into());
         }
         let began = Instant::now();
+        let mut state = self.connection.get();
         let rows = self.runtime.block_on(async {
             tokio::select! {
-                rows = ask(&self.client, sql) => {
+                rows = ask(&self.client, &mut state, sql) => {
                     rows.map_err(|error| Problem::of(&error, &self.layout()))
                 }
                 () = self.waited(), if self.interruptible => Err(Problem::unknown(
                     "given up: whether it was done, or still will be, is not known"
                 )),
             }
-        })?;
-        Ok((rows, began.elapsed()))
+        });
+        self.connection.set(state);
+        Ok((rows?, began.elapsed()))
     }
 
     /// Ends with Ctrl-C. Who waits for long is told for what.
@@ -194,9 +202,9 @@ impl Session {
 }
 
 /// As a read, if it looks like one; a statement that then turns out to write is run as a write.
-async fn ask(client: &Client, sql: &str) -> Result<Rows, Error> {
+async fn ask(client: &Client, state: &mut ConnectionState, sql: &str) -> Result<Rows, Error> {
     if READS.contains(&first_word(sql).as_str()) {
-        match client.query(sql, ()).await {
+        match client.run_with_state(state, sql, false).await {
             Err(Error::Sql(error)) if error.kind == SqlErrorKind::ReadOnly => {}
             // The copy here may lag, and lack a column that is new.
             Err(Error::Sql(error))
@@ -204,7 +212,7 @@ async fn ask(client: &Client, sql: &str) -> Result<Rows, Error> {
             answered => return answered,
         }
     }
-    client.execute(sql, ()).await.map(|done| done.rows)
+    client.run_with_state(state, sql, true).await
 }
 
 fn missing(layout: &Layout, database: &str, shard: Option<&str>) -> String {

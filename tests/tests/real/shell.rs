@@ -61,8 +61,9 @@ fn what_a_dump_means_for_one_connection_is_not_done_to_everybody() {
     }
     let (_, said, _) = fed(&lab, &["--data", &data, "--mode", "csv"], "PRAGMA foreign_keys;\n");
     assert_eq!(said, "foreign_keys\n1\n");
-    let (code, _, errors) = fed(&lab, &["demo", "--data", &data], "SELECT last_insert_rowid();\n");
-    assert!(code == 1 && errors.contains("RETURNING"), "{errors}");
+    let script = "SELECT last_insert_rowid() AS id;\n";
+    let (_, said, errors) = fed(&lab, &["--data", &data, "--mode", "csv"], script);
+    assert_eq!(said, "id\n0\n", "{errors}");
 }
 
 #[test]

@@ -63,26 +63,6 @@ fn create(
     }
 }
 
-/// What SQLite tells of a connection: one that only reads would answer 0, and be believed.
-const OF_WRITES: [&CStr; 3] = [c"last_insert_rowid", c"changes", c"total_changes"];
-
-/// Has statements on `conn`, which only reads, be refused where they ask what was written on it.
-pub(crate) fn refuse_of_writes(conn: &Connection) -> rusqlite::Result<()> {
-    OF_WRITES.into_iter().try_for_each(|name| create(conn, name, 0, ffi::SQLITE_UTF8, of_writes))
-}
-
-unsafe extern "C" fn of_writes(
-    context: *mut ffi::sqlite3_context,
-    _count: c_int,
-    _values: *mut *mut ffi::sqlite3_value,
-) {
-    const WHY: &CStr =
-        c"last_insert_rowid() and changes() are known only in the transaction that has written: \
-                         ask there, or use RETURNING";
-    // SAFETY: the context is that of this call, and the text ends with a NUL; SQLite copies it.
-    unsafe { ffi::sqlite3_result_error(context, WHY.as_ptr(), -1) }
-}
-
 /// The values of one call. SQLite lends them, and the context, for as long as the call lasts.
 struct Call {
     context: *mut ffi::sqlite3_context,

@@ -4,6 +4,7 @@
 
 #![allow(unsafe_code)]
 
+pub(super) mod counters;
 pub(super) mod file;
 pub(super) mod functions;
 pub(super) mod memory;
@@ -29,10 +30,4 @@ pub(super) fn has_deferred_violations(conn: &Connection) -> bool {
     };
     debug_assert_eq!(rc, ffi::SQLITE_OK);
     rc != ffi::SQLITE_OK || current != 0
-}
-
-/// Forgets the rowid of the last insert, so that no transaction learns another's.
-pub(super) fn clear_last_insert_rowid(conn: &Connection) {
-    // SAFETY: the handle is open for as long as `conn` is borrowed.
-    unsafe { ffi::sqlite3_set_last_insert_rowid(conn.handle(), 0) }
 }

@@ -1,6 +1,8 @@
 //! What a stream asks the database, and what it remembers of the answers.
 
-use quorate_core::engine::{Column, Rows, SqlError, Statement, Transaction, Value};
+use quorate_core::engine::{
+    Column, ConnectionState, Rows, SqlError, Statement, Transaction, Value,
+};
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Consistency, Reply, ShardError, ShardId, SqlKind, Token};
 
@@ -9,7 +11,6 @@ use super::super::backend::{Answer, Undone};
 use super::inside::Inside;
 use super::proto::Error;
 use super::stream::{Run, TIMEOUT, is_unknown};
-use super::text::{self, OfWrites};
 
 impl Run<'_> {
     /// Has statements run together, in a transaction of their own; the result of each.
@@ -91,19 +92,6 @@ impl Run<'_> {
         asked.map_err(|error| self.told(&error)).map(first)
     }
 
-    /// What `SELECT last_insert_rowid()` and `SELECT changes()` answer outside of a transaction. Inside of one
-    /// the engine knows, and all else with these functions it refuses.
-    pub(super) fn told_of_writes(&self, statement: &Statement) -> Option<Rows> {
-        let wrote = self.stream.wrote?;
-        let (asked, name) = text::asks_of_writes(&statement.sql)?;
-        let value = match asked {
-            OfWrites::Rowid => wrote.rowid,
-            OfWrites::Changes => i64::try_from(wrote.rows).unwrap_or(i64::MAX),
-        };
-        let columns = vec![Column { name, decltype: None }];
-        Some(Rows { columns, rows: vec![vec![Value::Integer(value)]], ..Rows::default() })
-    }
-
     /// Asks the database.
     pub(super) async fn ask(
         &mut self,
@@ -116,7 +104,7 @@ impl Run<'_> {
     /// Asks the database, and remembers what its answer has seen.
     pub(super) async fn reply(
         &mut self,
-        statements: Vec<Statement>,
+        mut statements: Vec<Statement>,
         kind: SqlKind,
     ) -> Result<Reply, Undone> {
         // A request may take hours and a transaction several requests: whoever sent them may have been dismissed.
@@ -126,10 +114,10 @@ impl Run<'_> {
             return Err(Undone::Denied(format!("'{name}' has not the right to do this any more")));
         }
         self.stream.has_written |= !matches!(kind, SqlKind::Read(_));
-        let change_rows: Vec<bool> = match kind {
-            SqlKind::Read(_) => Vec::new(),
-            _ => statements.iter().map(|statement| text::changes_rows(&statement.sql)).collect(),
-        };
+        let count = statements.len();
+        if count > 0 {
+            statements.push(self.stream.connection.marker());
+        }
         let request = SqlRequest {
             database: self.stream.database.clone(),
             shard: None,
@@ -137,13 +125,9 @@ impl Run<'_> {
             kind,
             timeout: TIMEOUT,
         };
-        let Answer { result, of } = self.backend.sql(request).await;
-        if let Ok(Reply::Done { rows, .. } | Reply::Stepped { rows, .. }) = &result {
-            for (rows, _) in rows.iter().zip(change_rows).filter(|(_, changes)| *changes) {
-                let wrote = self.stream.wrote.get_or_insert_default();
-                wrote.rows = rows.affected;
-                wrote.rowid = rows.last_insert_rowid.unwrap_or(wrote.rowid);
-            }
+        let Answer { mut result, of } = self.backend.sql(request).await;
+        if count > 0 {
+            update_connection(&mut self.stream.connection, &mut result, count);
         }
         let at = match &result {
             Ok(Reply::Done { at, .. })
@@ -164,6 +148,29 @@ impl Run<'_> {
             }
         }
         result
+    }
+}
+
+/// Moves the connection state out of the reply to `count` statements and their marker.
+fn update_connection(
+    state: &mut ConnectionState,
+    result: &mut Result<Reply, Undone>,
+    count: usize,
+) {
+    match result {
+        Ok(Reply::Done { rows, .. } | Reply::Stepped { rows, error: None }) => {
+            state.update_from_results(rows);
+        }
+        Ok(Reply::Stepped { error: Some(error), .. })
+        | Err(Undone::Shard(ShardError::Sql(error))) => {
+            // An earlier release counts the marker as a statement.
+            error.statement = error.statement.min(count);
+            state.update_from_error(&mut error.message);
+        }
+        Err(Undone::Shard(ShardError::TransactionLost { reason })) => {
+            state.update_from_error(reason);
+        }
+        Ok(_) | Err(_) => {}
     }
 }
 

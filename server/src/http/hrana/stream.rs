@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::engine::{Rows, SqlErrorKind, Statement, Value};
+use quorate_core::engine::{ConnectionState, Rows, SqlErrorKind, Statement, Value};
 use quorate_core::shard::{ShardError, Token};
 
 use super::super::access::Need;
@@ -25,15 +25,6 @@ const STORED_BYTES_MAX: usize = 512 * 1024;
 /// Once an answer holds so much no further request of it is carried out. One result has 4 MiB at most.
 pub(super) const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// What SQLite tells of a connection, where streams have none.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Wrote {
-    /// `last_insert_rowid()`.
-    pub(super) rowid: i64,
-    /// `changes()`.
-    pub(super) rows: u64,
-}
-
 /// A stream.
 pub(super) struct Stream {
     /// Whose it is.
@@ -41,8 +32,8 @@ pub(super) struct Stream {
     pub(super) database: String,
     /// The last answer: what is read later has seen it.
     pub(super) seen: Option<Token>,
-    /// What its last statement that writes has done; `None`: none has, or nobody knows.
-    pub(super) wrote: Option<Wrote>,
+    /// The state that SQLite would keep for this stream's connection.
+    pub(super) connection: ConnectionState,
     stored: BTreeMap<i32, String>,
     /// As `PRAGMA foreign_keys` has set it on this stream; `None`: as the database has it.
     pub(super) foreign_keys: Option<bool>,
@@ -59,7 +50,7 @@ impl Stream {
             who,
             database,
             seen: None,
-            wrote: None,
+            connection: ConnectionState::default(),
             stored: BTreeMap::new(),
             foreign_keys: None,
             inside: Inside::Nothing,
@@ -311,10 +302,7 @@ impl<'r> Run<'r> {
             Kind::Read { .. } | Kind::Write => {
                 let rows = match self.stream.inside {
                     Inside::Open(_) => self.step(statement).await?,
-                    _ => match self.told_of_writes(&statement) {
-                        Some(rows) => rows,
-                        None => self.alone(statement, kind).await?,
-                    },
+                    _ => self.alone(statement, kind).await?,
                 };
                 self.spend(&rows);
                 Ok(rows)
@@ -329,8 +317,7 @@ impl<'r> Run<'r> {
             if only_reads {
                 return Err(read_only());
             }
-            self.check_right()?;
-            return self.done(vec![statement], true).await.map_err(|e| self.told(&e)).map(first);
+            return self.autocommit_write(statement).await;
         }
         let again = match kind {
             Kind::Read { may_write: true } if !only_reads => Some(statement.clone()),
@@ -341,11 +328,20 @@ impl<'r> Run<'r> {
             (Err(error), Some(statement))
                 if is_read_only(&error) || is_unknown(&error) && self.may_write() =>
             {
-                self.check_right()?;
-                self.done(vec![statement], true).await.map_err(|e| self.told(&e)).map(first)
+                self.autocommit_write(statement).await
             }
             (result, _) => result.map_err(|error| self.told(&error)).map(first),
         }
+    }
+
+    /// Runs one writing statement in its own transaction.
+    async fn autocommit_write(&mut self, statement: Statement) -> Result<Rows, Error> {
+        self.check_right()?;
+        let result = self.done(vec![statement], true).await;
+        if let Err(Undone::Shard(ShardError::Sql(error))) = &result {
+            self.stream.connection.autocommit_failed(error);
+        }
+        result.map_err(|error| self.told(&error)).map(first)
     }
 
     pub(super) fn told(&self, error: &Undone) -> Error {

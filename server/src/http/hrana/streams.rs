@@ -21,7 +21,7 @@ use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use blake3::Hash;
-use quorate_core::engine::Position;
+use quorate_core::engine::{ConnectionState, Position};
 use quorate_core::shard::Token;
 use quorate_core::{DatabaseId, Index, LogId, NodeId, Term};
 
@@ -41,7 +41,9 @@ pub(super) const IDLE_MAX: Duration = Duration::from_secs(120);
 pub(super) const IDLE_MAX_INSIDE: Duration = Duration::from_secs(10);
 
 /// Bytes of a baton: node, stream, turn, what it held, what it had seen, and the hash of these under the key.
-const SAID: usize = 16 + 16 + 8 + 1 + (16 + 8 + 8 + 8);
+const SAID: usize = 16 + 16 + 8 + 1 + (16 + 8 + 8 + 8) + COUNTER_BYTES;
+/// The size of the change counters in a baton. Batons of earlier releases lack them.
+const COUNTER_BYTES: usize = 3 * 8;
 const BYTES: usize = SAID + 32;
 
 /// All streams of a node.
@@ -79,6 +81,7 @@ struct Baton {
     stream: u128,
     turn: u64,
     held: Held,
+    connection: ConnectionState,
 }
 
 /// What a stream held when its baton was given.
@@ -135,12 +138,13 @@ impl Streams {
         database: &str,
         name: impl Fn(NodeId) -> String,
     ) -> Result<Lease<'_>, Refusal> {
-        let (Baton { node, stream: id, turn, held }, is_ours) = self.read(baton)?;
+        let (Baton { node, stream: id, turn, held, connection }, is_ours) = self.read(baton)?;
         let instead = |refusal: Refusal| match held {
             Held::Texts => Err(refusal),
             Held::Little { seen, foreign_keys, inside } => {
                 let mut stream = Stream::new(who.clone(), database.to_owned());
                 (stream.seen, stream.foreign_keys) = (seen, foreign_keys);
+                stream.connection = connection;
                 if inside {
                     stream.inside = Inside::Elsewhere(refusal.into_error());
                 }
@@ -235,10 +239,12 @@ impl Streams {
         let bytes = Some(text).filter(|text| text.len() <= 2 * BYTES);
         let bytes = bytes.and_then(|text| BASE64.decode(text).ok()).unwrap_or_default();
         let read = || {
-            let (said, hash) = bytes.split_first_chunk::<SAID>()?;
-            let hash = <[u8; 32]>::try_from(hash).ok()?;
+            let (said, hash) = bytes.split_last_chunk::<32>()?;
+            if said.len() != SAID && said.len() != SAID - COUNTER_BYTES {
+                return None;
+            }
             // Compared in constant time.
-            let is_ours = blake3::keyed_hash(&self.key, said) == blake3::Hash::from(hash);
+            let is_ours = blake3::keyed_hash(&self.key, said) == blake3::Hash::from(*hash);
             Some((Baton::of(said)?, is_ours))
         };
         read().ok_or_else(|| invalid("this is no baton: give one as an answer has it"))
@@ -256,7 +262,7 @@ impl Baton {
         };
         let none = Token { database: DatabaseId(0), log: LogId(0), at: Position::default() };
         let Token { database, log, at } = seen.unwrap_or(none);
-        let parts: [&[u8]; 8] = [
+        let parts: [&[u8]; 11] = [
             &self.node.0.to_le_bytes(),
             &self.stream.to_le_bytes(),
             &self.turn.to_le_bytes(),
@@ -265,6 +271,9 @@ impl Baton {
             &log.0.to_le_bytes(),
             &at.index.0.to_le_bytes(),
             &at.term.0.to_le_bytes(),
+            &self.connection.last_insert_rowid.to_le_bytes(),
+            &self.connection.changes.to_le_bytes(),
+            &self.connection.total_changes.to_le_bytes(),
         ];
         let mut said = [0; SAID];
         let bytes = parts.into_iter().flatten();
@@ -273,8 +282,8 @@ impl Baton {
     }
 
     /// `None`: nobody has written that.
-    fn of(said: &[u8; SAID]) -> Option<Self> {
-        let mut rest = said.as_slice();
+    fn of(said: &[u8]) -> Option<Self> {
+        let mut rest = said;
         let node = NodeId(u128::from_le_bytes(next(&mut rest)?));
         let stream = u128::from_le_bytes(next(&mut rest)?);
         let turn = u64::from_le_bytes(next(&mut rest)?);
@@ -296,7 +305,14 @@ impl Baton {
                 inside: kind & 2 > 0,
             },
         };
-        Some(Self { node, stream, turn, held })
+        let mut counter = || next(&mut rest).map_or(0, i64::from_le_bytes);
+        let connection = ConnectionState {
+            last_insert_rowid: counter(),
+            changes: counter(),
+            total_changes: counter(),
+            deferred_violation: false,
+        };
+        Some(Self { node, stream, turn, held, connection })
     }
 }
 
@@ -323,7 +339,8 @@ impl Lease<'_> {
                 inside: !stream.is_autocommit(),
             },
         };
-        let baton = Baton { node, stream: self.id, turn: self.turn, held };
+        let connection = stream.connection;
+        let baton = Baton { node, stream: self.id, turn: self.turn, held, connection };
         if let Some(stream) = self.stream.take() {
             let (asked, turn) = (self.asked, self.turn);
             let idle = Slot::Idle { stream, asked, turn, since: Instant::now() };

@@ -75,67 +75,6 @@ pub(super) fn nests(statement: &str) -> bool {
     }
 }
 
-/// Whether it inserts, updates or deletes rows, and so sets what SQLite tells of that.
-pub(super) fn changes_rows(statement: &str) -> bool {
-    let words = ["insert", "replace", "update", "delete"];
-    verb(statement).is_some_and(|verb| words.iter().any(|word| verb.is(word)))
-}
-
-/// The word that says what is done: the first one, or that behind the tables of a `WITH`.
-fn verb(statement: &str) -> Option<Token<'_>> {
-    let mut tokens =
-        Tokens(statement).filter(|token| !matches!(token, Token::Space | Token::Semicolon));
-    let first = tokens.next()?;
-    if !first.is("with") {
-        return Some(first);
-    }
-    let (mut depth, mut closed) = (0_usize, false);
-    tokens.find(|token| {
-        let behind_a_table = std::mem::take(&mut closed);
-        match token {
-            Token::Other('(') => depth += 1,
-            Token::Other(')') => {
-                depth = depth.saturating_sub(1);
-                closed = depth == 0;
-            }
-            // Behind the names of its columns comes `AS`.
-            Token::Word(_) => return behind_a_table && !token.is("as"),
-            _ => {}
-        }
-        false
-    })
-}
-
-/// What SQLite tells of the last statement that changed rows.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum OfWrites {
-    Rowid,
-    Changes,
-}
-
-/// Whether it asks for that and for nothing else, and what its column is called.
-pub(super) fn asks_of_writes(statement: &str) -> Option<(OfWrites, String)> {
-    let tokens = Tokens(statement).filter(|token| *token != Token::Space).take(8);
-    let tokens: Vec<Token<'_>> = tokens.collect();
-    let tokens = tokens.strip_suffix(&[Token::Semicolon]).unwrap_or(&tokens);
-    let [select, Token::Word(function), Token::Other('('), Token::Other(')'), rest @ ..] = tokens
-    else {
-        return None;
-    };
-    let asked = match function.to_ascii_lowercase().as_str() {
-        "last_insert_rowid" => OfWrites::Rowid,
-        "changes" => OfWrites::Changes,
-        _ => return None,
-    };
-    let name = match rest {
-        [] => format!("{function}()"),
-        [token] => name(*token)?,
-        [word, token] if word.is("as") => name(*token)?,
-        _ => return None,
-    };
-    select.is("select").then_some((asked, name))
-}
-
 /// `BEGIN [DEFERRED|IMMEDIATE|EXCLUSIVE] [TRANSACTION] [READONLY]`.
 fn begin(words: &[&str]) -> Option<Mode> {
     let mode = |word: &str| match word {
@@ -193,15 +132,6 @@ fn unquoted(text: &str) -> Option<&str> {
 fn is_true(text: &str) -> bool {
     let known = ["on", "yes", "true"].iter().any(|word| text.eq_ignore_ascii_case(word));
     known || text.parse::<i64>().is_ok_and(|number| number != 0)
-}
-
-/// The name that a token gives.
-fn name(token: Token<'_>) -> Option<String> {
-    match token {
-        Token::Word(text) => Some(text.to_owned()),
-        Token::Quoted(text) => unquoted(text).map(str::to_owned),
-        _ => None,
-    }
 }
 
 #[cfg(test)]
@@ -273,38 +203,6 @@ mod tests {
         }
         let trigger = format!("CREATE TRIGGER t BEGIN {}", ";x".repeat(500_000));
         assert_eq!(statements(&trigger).len(), 1);
-    }
-
-    #[test]
-    fn a_question_for_the_last_write_is_known_when_it_is_all_there_is() {
-        use OfWrites::{Changes, Rowid};
-        let asks = |sql| asks_of_writes(sql).map(|(asked, name)| (asked, name.clone()));
-        for (sql, asked, name) in [
-            ("SELECT last_insert_rowid()", Rowid, "last_insert_rowid()"),
-            ("select LAST_insert_rowid ( ) ;", Rowid, "LAST_insert_rowid()"),
-            ("SELECT last_insert_rowid() AS id", Rowid, "id"),
-            ("SELECT changes() \"n\"", Changes, "n"),
-        ] {
-            assert_eq!(asks(sql), Some((asked, name.to_owned())), "{sql}");
-        }
-        for sql in ["SELECT changes() + 1", "SELECT changes(), 2", "SELECT x()", "SELECT 1", ""] {
-            assert_eq!(asks(sql), None, "{sql}");
-        }
-        let changes = [
-            " -- a\n;INSERT INTO t VALUES (1)",
-            "with x AS (SELECT 1) DELETE FROM t",
-            "WITH x(a, b) AS NOT MATERIALIZED (SELECT (1), 2), y AS (SELECT 3) REPLACE INTO t SELECT 1",
-        ];
-        assert!(changes.iter().all(|sql| changes_rows(sql)));
-        let others = [
-            "CREATE TABLE t (a)",
-            "PRAGMA x",
-            "",
-            "WITH x AS (SELECT 1) SELECT * FROM x",
-            "WITH RECURSIVE \"update\"(a) AS (VALUES (1)) SELECT replace(a, 1, 2) FROM \"update\"",
-            "WITH x AS (SELECT 1",
-        ];
-        assert!(!others.iter().any(|sql| changes_rows(sql)));
     }
 
     #[test]

@@ -1,0 +1,162 @@
+//! Per-connection SQLite state for clients that do not have a SQLite connection of their own.
+//!
+//! All clients share an engine's connections, and consecutive requests may run on different
+//! servers. A client that acts as one connection (a Hrana stream, the shell) therefore keeps the
+//! [`ConnectionState`] itself, sends it with each request and gets the new state back.
+//!
+//! The encoding of requests and replies is frozen and the client protocol has no version
+//! negotiation, so the state travels inside the existing types:
+//!
+//! * in a request, as the arguments of a final marker statement;
+//! * in a successful reply, as the result of that statement;
+//! * in an error, which has no results, as a suffix of the message.
+//!
+//! An engine of an earlier release runs the marker as a query that returns no rows.
+
+use super::{Outcome, Rows, SqlError, Statement, Value};
+
+const MARKER: &str = "SELECT ?, ?, ? WHERE 0 /* quorate: connection state */";
+const ERROR_SUFFIX: &str = "; connection state: ";
+
+/// The state that SQLite keeps per connection and that statements can observe.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ConnectionState {
+    /// The value of `last_insert_rowid()`.
+    pub last_insert_rowid: i64,
+    /// The value of `changes()`.
+    pub changes: i64,
+    /// The value of `total_changes()`.
+    pub total_changes: i64,
+    /// Whether the open transaction violates a deferred foreign key, so that `COMMIT` would fail.
+    /// Reported by the engine and never sent to it.
+    pub deferred_violation: bool,
+}
+
+/// The client's side.
+impl ConnectionState {
+    /// The statement to append to a request so that it runs with this state.
+    #[must_use]
+    pub fn marker(self) -> Statement {
+        let counters = [self.last_insert_rowid, self.changes, self.total_changes];
+        Statement::with(MARKER, counters.map(Value::Integer))
+    }
+
+    /// Removes the marker's result from `results` and adopts the state in it.
+    pub fn update_from_results(&mut self, results: &mut Vec<Rows>) {
+        let row = results.pop().and_then(|mut marker| marker.rows.pop()).unwrap_or_default();
+        if let Some(state) = integers(&row).map(Self::decode) {
+            *self = state;
+            return;
+        }
+        // An earlier release ran the request: use the counts in its results.
+        for rows in results.iter().filter(|rows| rows.affected > 0 || rows.columns.is_empty()) {
+            self.last_insert_rowid = rows.last_insert_rowid.unwrap_or(self.last_insert_rowid);
+            self.changes = i64::try_from(rows.affected).unwrap_or(i64::MAX);
+            self.total_changes = self.total_changes.saturating_add(self.changes);
+        }
+    }
+
+    /// Removes the state from the end of an error message, if present, and adopts it.
+    pub fn update_from_error(&mut self, message: &mut String) {
+        let Some((text, suffix)) = message.rsplit_once(ERROR_SUFFIX) else { return };
+        let numbers: Option<Vec<i64>> = suffix.split(' ').map(|word| word.parse().ok()).collect();
+        if let Some(numbers) = numbers.and_then(|numbers| numbers.try_into().ok()) {
+            *self = Self::decode(numbers);
+            message.truncate(text.len());
+        }
+    }
+
+    /// Accounts for the failure of a single autocommit statement. If the statement ran and its
+    /// implicit commit failed, SQLite counts none of its rows.
+    pub fn autocommit_failed(&mut self, error: &SqlError) {
+        if error.statement > 0 {
+            self.total_changes = self.total_changes.saturating_sub(self.changes);
+            self.changes = 0;
+        }
+    }
+
+    fn decode([last_insert_rowid, changes, total_changes, violation]: [i64; 4]) -> Self {
+        Self { last_insert_rowid, changes, total_changes, deferred_violation: violation != 0 }
+    }
+}
+
+/// The engine's side.
+impl ConnectionState {
+    /// Splits a request into the client's own statements and the state that it sent, if any.
+    #[must_use]
+    pub fn split(statements: &[Statement]) -> (&[Statement], Option<Self>) {
+        if let Some((last, rest)) = statements.split_last()
+            && last.sql == MARKER
+            && let Some([rowid, changes, total]) = integers(&last.args)
+        {
+            return (rest, Some(Self::decode([rowid, changes, total, 0])));
+        }
+        (statements, None)
+    }
+
+    /// Adds this state to the outcome of a request that had a marker.
+    pub fn report(self, outcome: &mut Outcome) {
+        match outcome {
+            Ok(results) => self.report_in_results(results),
+            Err(error) => self.report_in_error(error),
+        }
+    }
+
+    /// Appends this state as the marker's result.
+    pub fn report_in_results(self, results: &mut Vec<Rows>) {
+        let rows = vec![self.encode().map(Value::Integer).to_vec()];
+        results.push(Rows { rows, ..Rows::default() });
+    }
+
+    /// Appends this state to an error's message.
+    pub fn report_in_error(self, error: &mut SqlError) {
+        error.message.push_str(ERROR_SUFFIX);
+        error.message.push_str(&self.encode().map(|number| number.to_string()).join(" "));
+    }
+
+    fn encode(self) -> [i64; 4] {
+        [self.last_insert_rowid, self.changes, self.total_changes, self.deferred_violation.into()]
+    }
+}
+
+fn integers<const N: usize>(values: &[Value]) -> Option<[i64; N]> {
+    let integer = |value: &Value| match value {
+        Value::Integer(number) => Some(*number),
+        _ => None,
+    };
+    values.iter().map(integer).collect::<Option<Vec<i64>>>()?.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::{SqlErrorKind, Transaction};
+
+    #[test]
+    fn error_message_that_resembles_the_suffix_is_preserved() {
+        let text = format!("raised by a trigger{ERROR_SUFFIX}1 2 3 0");
+        let kind = SqlErrorKind::Constraint;
+        let mut error = SqlError { kind, code: 19, message: text.clone(), statement: 0 };
+        let sent = ConnectionState::decode([i64::MIN, 2, 9, 1]);
+        sent.report_in_error(&mut error);
+        let mut received = ConnectionState::default();
+        received.update_from_error(&mut error.message);
+        assert_eq!((received, error.message), (sent, text));
+    }
+
+    #[test]
+    fn results_of_an_earlier_release_update_the_counters() {
+        let insert = Rows { affected: 2, last_insert_rowid: Some(41), ..Rows::default() };
+        let mut results = vec![insert.clone(), Rows::default()];
+        let mut state = ConnectionState::decode([7, 1, 5, 0]);
+        state.update_from_results(&mut results);
+        assert_eq!((state.encode(), results), ([41, 2, 7, 0], vec![insert]));
+    }
+
+    #[test]
+    fn marker_does_not_shorten_the_time_limit_of_ddl() {
+        let ddl = Statement::new("CREATE INDEX i ON t (a)");
+        let statements = vec![ddl, ConnectionState::default().marker()];
+        assert!(Transaction { statements }.is_indivisible());
+    }
+}
