@@ -6,7 +6,7 @@
 //! nobody: its reads are those of the stream, each at least as new as the one before, and not all of one
 //! state (a batch is, and a single statement).
 
-use quorate_core::engine::{Rows, Statement};
+use quorate_core::engine::{Rows, SqlErrorKind, Statement};
 use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Reply, ShardError, SqlKind, TransactionId};
 
@@ -19,6 +19,9 @@ use super::stream::{Run, TIMEOUT};
 pub(super) enum Inside {
     /// Outside of any transaction.
     Nothing,
+    /// Outside of any transaction, after a failed `COMMIT` ended the last one. Drivers respond
+    /// with `ROLLBACK`, which must succeed or its error would hide that of the `COMMIT`.
+    CommitFailed,
     /// In one that only reads.
     ReadOnly,
     /// In one that is open at the owner.
@@ -91,6 +94,7 @@ impl Run<'_> {
         let foreign_keys = turn.map(|(_, held)| held);
         let open = Open { backend, database, id, foreign_keys, is_over: false };
         self.stream.inside = Inside::Open(open);
+        self.stream.connection.deferred_violation = false;
         Ok(())
     }
 
@@ -141,45 +145,65 @@ impl Run<'_> {
         error
     }
 
-    /// `COMMIT`, after which there is no transaction, whatever came of it.
+    /// `COMMIT`. As in SQLite, a deferred foreign key violation leaves the transaction open.
+    ///
+    /// The owner reports violations with every step, so such a `COMMIT` is never sent to it. A
+    /// commit that is sent always ends the transaction, which makes it safe to deliver twice.
     pub(super) async fn commit(&mut self) -> Result<(), Error> {
-        if let Inside::Open(Open { foreign_keys: Some(held), .. }) = self.stream.inside
-            && let Err(error) = self.step(set_foreign_keys(held)).await
-        {
-            self.abandon().await;
-            return Err(error);
+        if self.stream.is_autocommit() {
+            return Err(none("commit"));
         }
-        match std::mem::replace(&mut self.stream.inside, Inside::Nothing) {
-            Inside::ReadOnly => Ok(()),
-            Inside::Lost(reason) => Err(lost(&reason)),
-            Inside::Elsewhere(error) => Err(error),
-            Inside::Nothing => Err(none("commit")),
-            Inside::Open(open) => {
-                match self.reply(Vec::new(), SqlKind::Finish(open.id, None)).await {
-                    Ok(Reply::Done { .. }) => {
-                        self.over(open);
-                        Ok(())
-                    }
-                    Err(Undone::Shard(ShardError::TransactionLost { reason })) => {
-                        self.over(open);
-                        Err(lost(&reason))
-                    }
-                    // What is still open of it is undone as it is dropped.
-                    Err(error) => Err(self.told(&error)),
-                    Ok(_) => Err(self.told(&ShardError::OutcomeUnknown.into())),
-                }
+        if let Inside::Open(Open { foreign_keys, .. }) = self.stream.inside {
+            if self.stream.connection.deferred_violation {
+                return Err(deferred_violation());
+            }
+            if let Some(held) = foreign_keys
+                && let Err(error) = self.step(set_foreign_keys(held)).await
+                && self.stream.is_inside()
+            {
+                self.stream.inside = Inside::Lost(error.message);
             }
         }
+        match std::mem::replace(&mut self.stream.inside, Inside::CommitFailed) {
+            Inside::Lost(reason) => return Err(lost_at_commit(&reason)),
+            Inside::Elsewhere(error) => return Err(error),
+            Inside::Open(open) => self.finish(open).await?,
+            Inside::Nothing | Inside::CommitFailed | Inside::ReadOnly => {}
+        }
+        self.stream.inside = Inside::Nothing;
+        Ok(())
     }
 
-    fn over(&self, mut open: Open) {
-        open.is_over = true;
+    /// Commits at the owner. If the transaction may still be open there, dropping it rolls it back.
+    async fn finish(&mut self, mut open: Open) -> Result<(), Error> {
+        match self.reply(Vec::new(), SqlKind::Finish(open.id, None)).await {
+            Ok(Reply::Done { .. }) => {
+                open.is_over = true;
+                Ok(())
+            }
+            Err(Undone::Shard(ShardError::TransactionLost { reason })) => {
+                open.is_over = true;
+                Err(lost_at_commit(&reason))
+            }
+            // An owner of an earlier release reports a violation only now, and rolls back. The
+            // client expects an open transaction, so its next statements must not autocommit.
+            Err(Undone::Shard(ShardError::Sql(error)))
+                if error.kind == SqlErrorKind::Constraint =>
+            {
+                self.stream.inside = Inside::Lost(error.message.clone());
+                Err(Error::of_sql(&error))
+            }
+            Err(error) => Err(self.told(&error)),
+            Ok(_) => Err(self.told(&ShardError::OutcomeUnknown.into())),
+        }
     }
 
     /// `ROLLBACK`.
     pub(super) async fn rollback(&mut self) -> Result<(), Error> {
         match std::mem::replace(&mut self.stream.inside, Inside::Nothing) {
-            Inside::ReadOnly | Inside::Lost(_) | Inside::Elsewhere(_) => Ok(()),
+            Inside::CommitFailed | Inside::ReadOnly | Inside::Lost(_) | Inside::Elsewhere(_) => {
+                Ok(())
+            }
             Inside::Nothing => Err(none("rollback")),
             Inside::Open(open) => {
                 open.undo().await;
@@ -194,6 +218,22 @@ impl Run<'_> {
             open.undo().await;
         }
     }
+}
+
+fn lost_at_commit(reason: &str) -> Error {
+    let message = format!(
+        "cannot commit, the transaction is lost: {reason}. No changes were made; retry the \
+         transaction from BEGIN"
+    );
+    Error::new("TRANSACTION_LOST", message)
+}
+
+fn deferred_violation() -> Error {
+    Error::new(
+        "SQLITE_CONSTRAINT_FOREIGNKEY",
+        "SQLite error: FOREIGN KEY constraint failed. Nothing was committed and the transaction is \
+         still open; fix the violation and COMMIT again, or ROLLBACK",
+    )
 }
 
 fn none(what: &str) -> Error {

@@ -72,7 +72,7 @@ impl Stream {
     /// Whether a statement would be run by itself. Not while a transaction is lost: drivers send COMMIT and
     /// ROLLBACK only inside of one, and its holder must be told, or have said that it is over.
     pub(super) fn is_autocommit(&self) -> bool {
-        matches!(self.inside, Inside::Nothing)
+        matches!(self.inside, Inside::Nothing | Inside::CommitFailed)
     }
 
     /// Whether it stores SQL, which its holder only names.
@@ -284,7 +284,7 @@ impl<'r> Run<'r> {
             match &self.stream.inside {
                 Inside::Lost(reason) => return Err(inside::lost(reason)),
                 Inside::Elsewhere(error) => return Err(error.clone()),
-                Inside::Nothing | Inside::ReadOnly | Inside::Open(_) => {}
+                Inside::Nothing | Inside::CommitFailed | Inside::ReadOnly | Inside::Open(_) => {}
             }
         }
         match kind {
