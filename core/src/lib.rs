@@ -63,6 +63,7 @@ mod protocol;
 pub mod raft;
 mod recover;
 pub mod shard;
+pub mod snapshot_read;
 mod storage;
 mod time;
 pub mod wire;

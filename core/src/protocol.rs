@@ -28,6 +28,8 @@ impl Protocol {
     /// Adds [`crate::configuration::Rejection::DefaultPassword`] and
     /// [`crate::wire::Packet::LocalPeers`].
     pub const SAFE_DEFAULTS: Self = Self(4);
+    /// The server holds read snapshots: [`crate::snapshot_read`].
+    pub const SNAPSHOT_READS: Self = Self(4);
     /// That of this release.
     pub const NEWEST: Self = Self(4);
 }

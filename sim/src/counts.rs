@@ -250,6 +250,8 @@ counts! {
     NamesLost = "names-lost",
     /// A write was taken by every node of a shard's cluster after the last fault.
     Probes = "probes",
+    /// A read in a snapshot was compared with the first one.
+    SnapshotReads = "snapshot-reads",
 }
 
 /// All counts of a run.

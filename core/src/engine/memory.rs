@@ -20,6 +20,7 @@ use super::{
     ContentHash, Effect, Engine, Executed, Fault, Note, Outcome, Position, Reader, Rights,
     SqlError, SqlErrorKind, SqlLimits, Stepped, Transaction, Value,
 };
+use crate::snapshot_read::SnapshotKey;
 use interactive::Interactive;
 
 type Tables = BTreeMap<String, BTreeMap<i64, Value>>;
@@ -58,6 +59,8 @@ pub struct Memory {
     interactive: Option<Interactive>,
     /// Committed since the last sync, oldest first.
     unsynced: Vec<Commit>,
+    /// Frozen copies that serve read snapshots.
+    snapshots: BTreeMap<SnapshotKey, Memory>,
     /// The next call but a query fails with this.
     pub fail: Option<Fault>,
 }
@@ -67,6 +70,22 @@ impl Memory {
     pub fn kill(&mut self) {
         self.forget_open();
         self.fail = None;
+        self.snapshots.clear();
+    }
+
+    /// The snapshot with this key, which is taken now if it does not exist.
+    pub fn snapshot(&mut self, key: SnapshotKey) -> &mut Self {
+        self.snapshots.entry(key).or_insert_with(|| Self {
+            at: self.at,
+            tables: self.tables.clone(),
+            open: self.open.clone(),
+            ..Self::default()
+        })
+    }
+
+    /// Releases a snapshot, and returns whether it existed.
+    pub fn close_snapshot(&mut self, key: SnapshotKey) -> bool {
+        self.snapshots.remove(&key).is_some()
     }
 
     /// The power has failed: what was not synced is gone too.

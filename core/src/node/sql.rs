@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use rand_core::Rng as _;
+
 use super::shards::TRY_AGAIN;
 use super::shown::Shown;
 use super::verify::Verifications;
@@ -11,15 +13,20 @@ use crate::configuration::{MAIN, ShardRef};
 use crate::engine::{Position, SqlLimits, Transaction};
 use crate::faults::{self, Fault};
 use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId};
+use crate::protocol::Protocol;
 use crate::shard::{
-    Consistency, Delivery, Read, Reply, RequestId, ShardError, ShardId, SqlKind, Step,
-    TransactionId, Upload, Write,
+    Consistency, Delivery, Read, Reply, RequestId, ShardError, ShardId, SnapshotAccess, SqlKind,
+    Step, TransactionId, Upload, Write, too_many_snapshots,
 };
+use crate::snapshot_read::{SnapshotId, SnapshotKey, SnapshotRequest};
 use crate::time::Time;
 use crate::wire::{self, PACKET_BYTES_MAX, Packet};
 
 /// Transactions of this node's own that may wait at one time.
 const PENDING_MAX: usize = 16 * 1024;
+
+/// The most read snapshots of all copies on one node. Each holds a SQLite connection.
+const SNAPSHOTS_PER_NODE: usize = 256;
 
 /// How long a read waits for the copy at hand to have what it must see, before it goes to the owner.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -52,6 +59,13 @@ pub(super) struct Pending {
     doubtful: bool,
     /// Since when too few are in reach for anybody to own it.
     pub(super) lost_since: Option<Time>,
+}
+
+impl Pending {
+    fn snapshot_request(&self) -> Option<SnapshotRequest> {
+        let SqlKind::Read(_) = self.kind else { return None };
+        SnapshotRequest::of(&self.transaction.statements)
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -238,6 +252,8 @@ impl Node {
         let (log, kind, deadline) = (pending.log, pending.kind, pending.deadline);
         let transaction = pending.transaction.clone();
         let passed_on = matches!(pending.asker, Asker::Peer { .. });
+        let snapshot = pending.snapshot_request();
+        let holder = snapshot.and_then(SnapshotRequest::holder);
         let now = self.now;
         if let Some(reply) = self.over_for_good(log, kind).filter(|_| !passed_on) {
             self.settle_sql(id, reply);
@@ -250,8 +266,15 @@ impl Node {
             }
             _ => deadline,
         };
-        if passed_on || self.can_run_here(log, kind) {
+        if passed_on || holder.map_or_else(|| self.can_run_here(log, kind), |h| h == self.id()) {
             self.place(id, Where::Here);
+            if let (Some(request), SqlKind::Read(consistency)) = (snapshot, kind) {
+                let read = Read { id, transaction, consistency, snapshot: None, deadline };
+                if let Err(error) = self.serve_snapshot_request(log, request, read) {
+                    self.settle_sql(id, Reply::Failed(error));
+                }
+                return;
+            }
             let Some(shard) = self.shards.touch(log) else {
                 let owner = None;
                 self.settle_sql(id, Reply::Failed(ShardError::NotOwner { owner }));
@@ -270,16 +293,20 @@ impl Node {
                 }
                 SqlKind::Abandon(of) => shard.abandon(now, id, of),
                 SqlKind::Read(consistency) => {
-                    shard.read(now, Read { id, transaction, consistency, deadline });
+                    let read = Read { id, transaction, consistency, snapshot: None, deadline };
+                    shard.read(now, read);
                 }
                 SqlKind::Compare => self.compare_copies(id, log, deadline),
                 SqlKind::Restore(upload) => self.restore(id, log, upload, deadline),
             }
             return;
         }
-        let link = self.whom_to_pass_to(id).and_then(|node| self.links.usable(node));
+        let link =
+            holder.or_else(|| self.whom_to_pass_to(id)).and_then(|node| self.links.usable(node));
         let Some(link) = link else {
-            match self.lost_for_good(id) {
+            let lost =
+                |_| transaction_lost("the server that holds its read snapshot is unreachable");
+            match holder.map(lost).or_else(|| self.lost_for_good(id)) {
                 Some(error) => self.settle_sql(id, Reply::Failed(error)),
                 None => self.try_later(id),
             }
@@ -298,6 +325,37 @@ impl Node {
             return;
         }
         self.out.push_back(Output::Packet { link, bytes: bytes.into() });
+    }
+
+    /// Passes a read that ends with the marker of `request` to the local copy.
+    fn serve_snapshot_request(
+        &mut self,
+        log: LogId,
+        request: SnapshotRequest,
+        mut read: Read,
+    ) -> Result<(), ShardError> {
+        let counts = self.shards.all.values().map(|shard| shard.snapshot_count());
+        if request == SnapshotRequest::Open && counts.sum::<usize>() >= SNAPSHOTS_PER_NODE {
+            return Err(too_many_snapshots(SNAPSHOTS_PER_NODE, "node"));
+        }
+        let holder = self.id();
+        let shard = self.shards.touch(log).ok_or_else(|| match request {
+            SnapshotRequest::Open => ShardError::NotOwner { owner: None },
+            _ => transaction_lost("the copy that held its read snapshot was removed"),
+        })?;
+        read.transaction.statements.pop();
+        read.snapshot = Some(match request {
+            SnapshotRequest::Open => {
+                SnapshotAccess::Open(SnapshotId { holder, key: SnapshotKey(self.rng.next_u64()) })
+            }
+            SnapshotRequest::Read(snapshot) => SnapshotAccess::Existing(snapshot.key),
+            SnapshotRequest::Close(snapshot) => {
+                shard.close_snapshot(self.now, read.id, snapshot.key);
+                return Ok(());
+            }
+        });
+        shard.read(self.now, read);
+        Ok(())
     }
 
     /// The answer for an interactive transaction that this node knows to be open nowhere any more. What
@@ -359,8 +417,14 @@ impl Node {
         let shard = document.shard_of(pending.log)?;
         let reached = |node: &NodeId| *node != me && self.links.usable(*node).is_some();
         if pending.kind.any_copy_will_do() {
-            let mut servers = shard.servers().map(|(node, _)| node);
-            return servers.find(|node| is_online(shard, *node) && reached(node));
+            let needs_snapshot = pending.snapshot_request().is_some();
+            let too_old = |node: &NodeId| {
+                let link = self.links.usable(*node).and_then(|link| self.links.all.get(&link));
+                needs_snapshot && !link.is_some_and(|link| link.speaks(Protocol::SNAPSHOT_READS))
+            };
+            let servers = shard.servers().map(|(node, _)| node);
+            let serving = servers.filter(|node| is_online(shard, *node) && reached(node));
+            return serving.min_by_key(too_old);
         }
         let fit = || shard.candidates().into_iter().find(reached);
         // One whose copy is of no use may lead all the same, and can say what is wrong with it.

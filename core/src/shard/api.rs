@@ -15,6 +15,7 @@ use crate::engine::{
     SqlLimits, Stepped, Transaction,
 };
 use crate::ids::{ClusterId, DatabaseId, Generation, LogId, NodeId};
+use crate::snapshot_read::{SnapshotId, SnapshotKey};
 use crate::time::Time;
 
 /// Names a request of this node; never used twice in one run.
@@ -198,8 +199,19 @@ pub struct Read {
     pub transaction: Transaction,
     /// What it must have seen.
     pub consistency: Consistency,
+    /// The snapshot that the read opens or uses, if any.
+    pub snapshot: Option<SnapshotAccess>,
     /// When the asker gives up.
     pub deadline: Time,
+}
+
+/// How a [`Read`] uses a snapshot.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SnapshotAccess {
+    /// Keep the state that the read sees, under this unused id.
+    Open(SnapshotId),
+    /// Read from an open snapshot. The read's consistency is ignored.
+    Existing(SnapshotKey),
 }
 
 /// The answer to a request.
@@ -467,9 +479,22 @@ pub enum CallKind {
     Sync,
     /// [`crate::engine::Reader::query`].
     Query(RequestId, Transaction),
+    /// Like [`CallKind::Query`], on the state that the first query with this key saw. If the engine
+    /// had to release that state it reads the current one, which the reported position reveals.
+    QuerySnapshot(RequestId, SnapshotKey, Transaction),
+    /// Releases a snapshot. There is no answer.
+    CloseSnapshot(SnapshotKey),
     /// The hash of the content as it stands when this call's turn has come, of one state, while later
     /// calls are carried out.
     Hash(Mark),
+}
+
+impl CallKind {
+    /// Whether the call goes to the copy's readers rather than to its writer.
+    #[must_use]
+    pub fn is_for_readers(&self) -> bool {
+        matches!(self, Self::Query(..) | Self::QuerySnapshot(..) | Self::CloseSnapshot(_))
+    }
 }
 
 /// The answer to a call. After a [`Answer::Failed`] nothing more of its epoch is carried out.

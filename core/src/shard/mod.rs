@@ -36,6 +36,7 @@ mod retain;
 mod seal;
 mod session;
 mod silence;
+mod snapshots;
 #[cfg(test)]
 mod tests;
 mod verify;
@@ -46,13 +47,14 @@ use std::time::Duration;
 
 pub use api::{
     Answer, Call, CallKind, Consistency, CopyHash, Read, Reply, RequestId, ShardError, ShardId,
-    ShardLimits, SqlKind, StaticOwner, Terms, Token, Write,
+    ShardLimits, SnapshotAccess, SqlKind, StaticOwner, Terms, Token, Write,
 };
 pub use entry::{effects, is_mark, records, restores};
 pub use interactive::{Step, TransactionId};
 pub use name::Name;
 pub use restore::{Placing, RestoreState, StageId, Upload};
 pub use session::{Delivery, Kept, Once, Ran, Records, Session, SessionId};
+pub(crate) use snapshots::too_many_snapshots;
 pub use verify::{Hashed, Mark, NoHash};
 
 use crate::engine::{Fault, Position};
@@ -279,7 +281,8 @@ impl Shard {
         if let CopyState::Closed { until } = self.copy {
             due = due.min(until);
         }
-        let parts = [self.next_sweep, self.follow.due(), self.interactive_due()];
+        let parts =
+            [self.next_sweep, self.follow.due(), self.interactive_due(), self.reads.next_expiry()];
         parts.into_iter().flatten().fold(due, Time::min)
     }
 
@@ -434,6 +437,7 @@ impl Shard {
 
     /// Lets each part do what can be done now.
     fn drive(&mut self) {
+        self.expire_snapshots();
         self.open_if_due();
         self.watch_engine();
         self.heal();

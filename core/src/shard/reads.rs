@@ -2,11 +2,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::snapshots::Snapshots;
 use super::writer::Batch;
-use super::{CallKind, Consistency, CopyState, Read, Reply, RequestId, Shard, ShardError};
+use super::{
+    CallKind, Consistency, CopyState, Read, Reply, RequestId, Shard, ShardError, SnapshotAccess,
+};
 use crate::engine::{Fault as EngineFault, Outcome, Position};
 use crate::faults::{self, Fault};
 use crate::ids::Index;
+use crate::snapshot_read::SnapshotKey;
 use crate::time::Time;
 
 /// Who waits for the word that this replica still leads.
@@ -32,6 +36,7 @@ pub(super) struct Reads {
     running: VecDeque<(RequestId, Index)>,
     /// The live copy is damaged where somebody looked, since when. Whoever only writes may never come there.
     damage: Option<(Time, EngineFault)>,
+    snapshots: Snapshots,
 }
 
 impl Reads {
@@ -42,6 +47,11 @@ impl Reads {
     /// Those that wait for the copy, given up.
     pub(super) fn take_waiting(&mut self) -> Vec<RequestId> {
         std::mem::take(&mut self.waiting).into_keys().map(|(_, id)| id).collect()
+    }
+
+    /// When the next snapshot expires.
+    pub(super) fn next_expiry(&self) -> Option<Time> {
+        self.snapshots.next_expiry()
     }
 
     fn count(&self) -> usize {
@@ -55,7 +65,9 @@ impl Shard {
     pub fn read(&mut self, now: Time, read: Read) {
         self.now = now;
         let linearizable = !read.consistency.any_copy_will_do();
-        if linearizable && !self.raft.is_leader() {
+        if let Some(SnapshotAccess::Existing(key)) = read.snapshot {
+            self.read_snapshot(key, read);
+        } else if linearizable && !self.raft.is_leader() {
             let error = self.not_owner();
             self.fail(read.id, error);
         } else if !linearizable && !self.terms.online {
@@ -80,6 +92,38 @@ impl Shard {
             }
         }
         self.drive();
+    }
+
+    /// Queues a read of an open snapshot, which does not have to wait for any log entry.
+    fn read_snapshot(&mut self, key: SnapshotKey, read: Read) {
+        self.expire_snapshots();
+        match self.reads.snapshots.touch(self.now, key) {
+            Err(error) => self.fail(read.id, error),
+            Ok(_) if self.reads.count() >= self.limits.queue_max => {
+                self.fail(read.id, ShardError::Busy);
+            }
+            Ok(_) => self.wait_for(Index::ZERO, read),
+        }
+    }
+
+    /// Releases a snapshot. Succeeds even if it no longer exists.
+    pub fn close_snapshot(&mut self, now: Time, id: RequestId, key: SnapshotKey) {
+        self.now = now;
+        self.reads.snapshots.close(key);
+        self.reply(id, Reply::Done { at: Position::default(), rows: Vec::new() });
+        self.drive();
+    }
+
+    /// The number of open read snapshots.
+    #[must_use]
+    pub fn snapshot_count(&self) -> usize {
+        self.reads.snapshots.count()
+    }
+
+    pub(super) fn expire_snapshots(&mut self) {
+        for key in self.reads.snapshots.expire(self.now, self.copy == CopyState::Open) {
+            self.call(CallKind::CloseSnapshot(key));
+        }
     }
 
     /// Whether the engine is at this one, and not at another before it.
@@ -165,9 +209,23 @@ impl Shard {
                 self.fail_stale(&read, at);
                 continue;
             }
-            self.reads.running.push_back((read.id, self.follow.position.index));
-            self.call(CallKind::Query(read.id, read.transaction));
+            self.start_query(read);
         }
+    }
+
+    fn start_query(&mut self, Read { id, transaction, snapshot, .. }: Read) {
+        let key = snapshot.map(|access| self.reads.snapshots.start_query(self.now, id, access));
+        let call = match key {
+            None => CallKind::Query(id, transaction),
+            Some(Ok(key)) => CallKind::QuerySnapshot(id, key, transaction),
+            Some(Err(error)) => return self.fail(id, error),
+        };
+        let at_least = match snapshot {
+            Some(SnapshotAccess::Existing(_)) => Index::ZERO,
+            Some(SnapshotAccess::Open(_)) | None => self.follow.position.index,
+        };
+        self.reads.running.push_back((id, at_least));
+        self.call(call);
     }
 
     /// As a leader: whether the entry may be in this log. What it begins behind it does not know.
@@ -203,6 +261,7 @@ impl Shard {
     ) {
         let place = self.reads.running.iter().position(|(running, _)| *running == id);
         let Some((_, index)) = place.and_then(|at| self.reads.running.remove(at)) else { return };
+        let position = result.as_ref().ok().map(|(at, _)| *at);
         let reply = match result {
             // The copy that held the entry was replaced before it was read, by one that has yet to
             // come to it.
@@ -214,6 +273,7 @@ impl Shard {
             Ok((_, Err(error))) => Reply::Failed(ShardError::Sql(error)),
             Err(fault) => Reply::Failed(ShardError::Unavailable(fault.to_string())),
         };
+        let reply = self.reads.snapshots.finish_query(self.now, id, position, reply);
         self.reply(id, reply);
     }
 

@@ -46,6 +46,8 @@ pub struct SqliteReader {
     lengths_for: u64,
     /// What the connection says of whether foreign keys are enforced, once it has been told.
     foreign_keys: Option<bool>,
+    /// Whether the read transaction stays open between queries.
+    holds_snapshot: bool,
     failed: bool,
 }
 
@@ -68,6 +70,7 @@ impl SqliteReader {
             watch,
             lengths_for: 0,
             foreign_keys: None,
+            holds_snapshot: false,
             failed: false,
         })
     }
@@ -75,6 +78,12 @@ impl SqliteReader {
     /// Statements are stopped, as those that take too long, once `closing` is set.
     pub fn ends_with(&self, closing: Arc<AtomicBool>) {
         self.watch.ends_with(closing);
+    }
+
+    /// Keeps the read transaction open between queries, so that they all see one state. SQLite ends
+    /// a transaction after some errors, so callers must compare the positions that queries report.
+    pub fn hold_snapshot(&mut self) {
+        self.holds_snapshot = true;
     }
 
     fn transaction(
@@ -132,7 +141,9 @@ impl SqliteReader {
             set_lengths(&self.conn, limits)?;
             self.lengths_for = limits.memory_bytes;
         }
-        run(&self.conn, BEGIN)?;
+        if self.conn.is_autocommit() {
+            run(&self.conn, BEGIN)?;
+        }
         let Meta { at, foreign_keys } = read_meta(&self.conn)?;
         if self.foreign_keys != Some(foreign_keys) {
             // It changes nothing here, but is told to whoever asks.
@@ -154,7 +165,10 @@ impl SqliteReader {
             memory::limited(limits.memory_bytes, || self.transaction(transaction, limits));
         self.statements.authorizer.guard(false);
         self.watch.end();
-        if !self.conn.is_autocommit() {
+        if self.holds_snapshot {
+            // Hundreds of idle snapshots must not each keep a page cache.
+            self.conn.release_memory().map_err(|error| fault(&error))?;
+        } else if !self.conn.is_autocommit() {
             run(&self.conn, ROLLBACK).map_err(|error| fault(&error))?;
         }
         Ok((at, outcome?))

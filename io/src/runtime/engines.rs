@@ -96,8 +96,14 @@ impl Engines {
         match what {
             CallKind::Query(id, transaction) => {
                 let path = self.files.copy(log, copy.live);
-                copy.readers.ask(Query { epoch, path, id, transaction });
+                copy.readers.ask(Query { epoch, path, id, transaction, snapshot: None });
             }
+            CallKind::QuerySnapshot(id, key, transaction) => {
+                let path = self.files.copy(log, copy.live);
+                let snapshot = Some(copy.readers.snapshot(key));
+                copy.readers.ask(Query { epoch, path, id, transaction, snapshot });
+            }
+            CallKind::CloseSnapshot(key) => copy.readers.close_snapshot(key),
             what => {
                 if let CallKind::Open { generation, .. } = what {
                     copy.live = generation;
@@ -285,7 +291,11 @@ impl Writing {
                 }
                 Answer::Synced(synced)
             }
-            CallKind::Open { .. } | CallKind::Query(..) | CallKind::Hash(_) => {
+            CallKind::Open { .. }
+            | CallKind::Query(..)
+            | CallKind::QuerySnapshot(..)
+            | CallKind::CloseSnapshot(_)
+            | CallKind::Hash(_) => {
                 unreachable!("handled elsewhere")
             }
         })

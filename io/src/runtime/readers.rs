@@ -4,9 +4,10 @@
 //! would wait, so there are helpers while there is more to do: each takes what has waited for a while, and ends
 //! when nothing has for longer.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -15,6 +16,7 @@ use quorate_core::engine::{
     Fault, Outcome, Position, Reader as _, SqlError, SqlErrorKind, SqlLimits, Transaction,
 };
 use quorate_core::shard::{Answer, RequestId};
+use quorate_core::snapshot_read::SnapshotKey;
 use tokio::sync::mpsc::UnboundedSender;
 use tracing::warn;
 
@@ -43,9 +45,17 @@ pub(super) struct Query {
     pub(super) path: PathBuf,
     pub(super) id: RequestId,
     pub(super) transaction: Transaction,
+    /// The snapshot to read from; `None` for the current state.
+    pub(super) snapshot: Option<SnapshotSlot>,
 }
 
+/// The connection that holds a snapshot's read transaction. Its first query opens it.
+#[derive(Clone, Default)]
+pub(super) struct SnapshotSlot(Arc<Mutex<Option<Open>>>);
+
 enum Reading {
+    /// Closes a snapshot's connection, so that the node's thread does not have to.
+    Release(SnapshotSlot),
     Query(Query, Instant),
     /// The copy is opened again: the file may be another one, or have to be recovered, which SQLite does only
     /// while nobody else has it open.
@@ -83,6 +93,7 @@ struct Desk {
     emptying: Arc<Mutex<Option<Instant>>>,
     /// How many read.
     reading: Arc<AtomicUsize>,
+    snapshots: Arc<Mutex<BTreeMap<SnapshotKey, SnapshotSlot>>>,
 }
 
 impl Readers {
@@ -103,6 +114,7 @@ impl Readers {
             overgrown: Arc::default(),
             emptying: Arc::default(),
             reading: Arc::default(),
+            snapshots: Arc::default(),
         };
         let at = desk.clone();
         let name = format!("shard {} reads", log.0);
@@ -132,6 +144,18 @@ impl Readers {
         }
     }
 
+    /// The slot of a snapshot, created on first use.
+    pub(super) fn snapshot(&self, key: SnapshotKey) -> SnapshotSlot {
+        lock(&self.desk.snapshots).entry(key).or_default().clone()
+    }
+
+    /// Releases a snapshot once its pending queries have finished.
+    pub(super) fn close_snapshot(&self, key: SnapshotKey) {
+        if let Some(slot) = lock(&self.desk.snapshots).remove(&key) {
+            self.queue.send(Reading::Release(slot));
+        }
+    }
+
     /// Has the file closed before anything else is asked of it.
     pub(super) fn close(&self) {
         self.queue.send(Reading::Close);
@@ -149,6 +173,7 @@ impl Desk {
         while let Some(asked) = queries.receive_or(IDLE, || open = None) {
             match asked {
                 Reading::Close => open = None,
+                Reading::Release(slot) => drop(slot),
                 Reading::Query(query, _) => open = self.answer(query, open.take()),
             }
         }
@@ -156,14 +181,18 @@ impl Desk {
 
     /// Helps out. Nothing stays open in between: whoever opens the copy again could not wait for it.
     fn help(&self, queue: &Helper<Reading>) {
-        let has_waited =
-            |next: &Reading| matches!(next, Reading::Query(_, asked) if asked.elapsed() >= WAITED);
+        let has_waited = |next: &Reading| match next {
+            Reading::Query(_, asked) => asked.elapsed() >= WAITED,
+            Reading::Release(_) => true,
+            Reading::Close => false,
+        };
         let mut in_vain = 0;
         while in_vain < LOOKS && !self.closing.load(Ordering::Relaxed) {
             std::thread::sleep(WAITED);
             in_vain += 1;
             let mut open = None;
-            while let Some(Reading::Query(query, _)) = queue.take_if(has_waited) {
+            while let Some(next) = queue.take_if(has_waited) {
+                let Reading::Query(query, _) = next else { continue };
                 open = self.answer(query, open.take());
                 in_vain = 0;
             }
@@ -183,6 +212,11 @@ impl Desk {
             while self.reading.load(Ordering::SeqCst) > 0 && began.elapsed() < LONGEST {
                 std::thread::sleep(WAITED);
             }
+            // Overlapping snapshots would otherwise let the WAL grow without bound.
+            let slots: Vec<SnapshotSlot> = lock(&self.snapshots).values().cloned().collect();
+            for slot in slots {
+                *lock(&slot.0) = None;
+            }
             let emptied = empty_wal(path).unwrap_or_else(|fault| {
                 warn!(log = self.log.0, %fault, "the WAL of a database grows on");
                 false
@@ -194,36 +228,44 @@ impl Desk {
     }
 
     /// Answers a query, by the copy as it is `open` or by opening it; it stays open if nothing failed.
-    fn answer(&self, query: Query, open: Option<Open>) -> Option<Open> {
-        let Query { epoch, path, id, transaction } = query;
+    fn answer(&self, query: Query, mut open: Option<Open>) -> Option<Open> {
+        let Query { epoch, path, id, transaction, snapshot } = query;
         self.reading.fetch_add(1, Ordering::SeqCst);
         while self.overgrown.load(Ordering::SeqCst) {
             self.reading.fetch_sub(1, Ordering::SeqCst);
             self.empty_wal(&path);
             self.reading.fetch_add(1, Ordering::SeqCst);
         }
-        let reader = match open.filter(|open| open.epoch == epoch) {
+        let mut pinned = snapshot.as_ref().map(|slot| lock(&slot.0));
+        let kept = pinned.as_deref_mut().unwrap_or(&mut open);
+        let reader = match kept.take().filter(|open| open.epoch == epoch) {
             Some(open) => Ok(open.reader),
             None => SqliteReader::open(&path)
                 .inspect(|reader| reader.ends_with(Arc::clone(&self.closing))),
         };
-        let mut kept = None;
         let result = reader.and_then(|mut reader| {
+            if snapshot.is_some() {
+                reader.hold_snapshot();
+            }
             let result = without_panic(|| reader.query(&transaction, &SqlLimits::default()));
             if let Err(Fault::Corrupt(said)) = &result {
                 // A full-text index says so too when it cannot compile a statement of its own.
                 return not_damaged(&path, &self.closing, said);
             }
             let result = result?;
-            kept = Some(Open { epoch, reader });
+            *kept = Some(Open { epoch, reader });
             Ok(result)
         });
         self.reading.fetch_sub(1, Ordering::SeqCst);
         self.open.fetch_sub(1, Ordering::Relaxed);
         // Whoever asked may be gone with the node.
         let _ = self.answers.send((self.log, epoch, Answer::Queried(id, result)));
-        kept
+        open
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// What to tell whoever has sent a query at which SQLite takes the copy at `path` for damaged, unless it is.

@@ -11,6 +11,7 @@ use quorate_core::{ClusterId, CommandId, Index, Input, LinkId, LogId};
 
 use super::sessions::{Attempt, Sessions};
 use super::shown::{Shown, Shows};
+use super::snapshot_reads::SnapshotReads;
 use super::steps::Steps;
 use super::{RunRef, What, World};
 use crate::checks::copies::Promise;
@@ -82,6 +83,7 @@ pub struct Clients {
     /// Requests that one node passed on to another, by the link as the asker calls it.
     passed_on: BTreeMap<(LinkId, u64), (LogId, Acknowledged)>,
     pub(super) shown: Shown,
+    pub(super) snapshots: SnapshotReads,
     /// What is done in sessions.
     pub(super) sessions: Sessions,
     /// What is done step by step.
@@ -242,9 +244,16 @@ impl World {
             kind,
             timeout: Duration::from_millis(plan.timeout_ms),
         };
+        let reads = matches!(kind, SqlKind::Read(_));
+        let in_snapshot = (reads && self.client_dice.one_in(3)).then(|| request.clone());
         let id = self.ask(host, Some(which), (cluster, log), operation, request)?;
         if self.clients.requests.contains_key(&id) {
             self.clients.all[which].waits = Some(id);
+        }
+        if let Some(request) = in_snapshot
+            && let Some(of) = self.shard_at(host, &request.database, plan.shard)
+        {
+            self.snapshot_read((which, host), of, request)?;
         }
         Ok(())
     }
@@ -299,6 +308,9 @@ impl World {
     /// A node answers a transaction. What it was asked by a client is checked there; what it
     /// promises as the owner, here.
     pub(super) fn sql_replied(&mut self, host: usize, id: CommandId, reply: &Reply) -> Verdict {
+        if let Some(verdict) = self.snapshot_replied(id, reply) {
+            return verdict;
+        }
         let told = Told::Answered(Ask::Request(id.0), Became::from(reply));
         tell!(self, told, "host {host} answers {}: {reply:?}", id.0);
         let by = self.run_of(host);

@@ -45,7 +45,7 @@ impl World {
         );
         let by = self.run_of(host);
         let wait = self.engine_wait(host);
-        if let CallKind::Query(..) = call.what {
+        if call.what.is_for_readers() {
             self.queue.push(self.now + wait, What::Query { by, log, call: Box::new(call) });
             return Ok(());
         }
@@ -330,9 +330,19 @@ impl World {
 
     /// A reader of a copy has come to its end.
     pub(super) fn query(&mut self, by: RunRef, log: LogId, call: Call) -> Verdict {
-        let CallKind::Query(id, transaction) = call.what else { return Ok(()) };
         let Some(dir) = self.hosts[by.host].dir.filter(|_| self.is_now(by)) else { return Ok(()) };
         let open = self.hosts[by.host].engines.get(&log).and_then(|pump| pump.open);
+        let (id, snapshot, transaction) = match call.what {
+            CallKind::Query(id, transaction) => (id, None, transaction),
+            CallKind::QuerySnapshot(id, key, transaction) => (id, Some(key), transaction),
+            CallKind::CloseSnapshot(key) => {
+                if let Some(copy) = open.and_then(|g| self.disks.get_mut(dir).files(log).copy(g)) {
+                    copy.close_snapshot(key);
+                }
+                return Ok(());
+            }
+            _ => return Ok(()),
+        };
         let ppm = self.plan.databases.as_ref().map_or(0, |plan| plan.fail_ppm);
         let fails = self.peace.is_none() && self.engine_dice.chance(ppm);
         let files = self.disks.get_mut(dir).files(log);
@@ -341,7 +351,16 @@ impl World {
             None => Err(Fault::Io("the database is closed".to_owned())),
             Some(_) if rotten => Err(Fault::Corrupt("malformed".to_owned())),
             Some(_) if fails => Err(Fault::Io("disk I/O error".to_owned())),
-            Some(copy) => copy.query(&transaction, &SqlLimits::default()),
+            Some(mut copy) => {
+                if let Some(key) = snapshot {
+                    // The real engine releases snapshots when the WAL grows too large.
+                    if self.engine_dice.one_in(8) {
+                        copy.close_snapshot(key);
+                    }
+                    copy = copy.snapshot(key);
+                }
+                copy.query(&transaction, &SqlLimits::default())
+            }
         };
         self.print.word(0x400 + by.host as u64);
         let answer = Answer::Queried(id, result);
@@ -452,6 +471,9 @@ fn perform(memory: &mut Memory, what: &CallKind) -> Result<Answer, Fault> {
         }
         CallKind::Sync => Answer::Synced(memory.sync()?),
         CallKind::Open { .. } => Answer::Opened(memory.position(), memory.notes()?),
+        CallKind::QuerySnapshot(..) | CallKind::CloseSnapshot(_) => {
+            unreachable!("snapshot calls go to the readers")
+        }
         CallKind::Query(id, transaction) => {
             Answer::Queried(*id, memory.query(transaction, &SqlLimits::default()))
         }

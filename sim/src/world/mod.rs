@@ -24,6 +24,7 @@ mod recovery;
 mod restores;
 mod sessions;
 mod shown;
+mod snapshot_reads;
 mod steps;
 mod streams;
 mod workload;

@@ -41,6 +41,8 @@ mod shell;
 mod splits;
 mod status;
 mod strategies;
+mod stream_drivers;
+mod streams;
 mod tls;
 mod transactions;
 mod users;

@@ -20,5 +20,6 @@ mod readiness;
 mod releases;
 mod restore;
 mod returning;
+mod snapshot_reads;
 mod twin;
 mod world;

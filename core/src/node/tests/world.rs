@@ -137,13 +137,17 @@ impl Machine {
     fn carry_out(&mut self, log: LogId, call: &Call) -> Option<Answer> {
         let files = self.files.entry(log).or_default();
         let limits = SqlLimits::default();
-        if self.failed.get(&log) == Some(&call.epoch) && !matches!(call.what, CallKind::Query(..)) {
+        if self.failed.get(&log) == Some(&call.epoch) && !call.what.is_for_readers() {
             return None;
         }
         if let CallKind::Open { generation, .. } = call.what {
             self.open.insert(log, generation);
         }
         let live = self.open.get(&log).copied().unwrap_or_default();
+        if let CallKind::CloseSnapshot(key) = call.what {
+            files.generations.get_mut(&live)?.close_snapshot(key);
+            return None;
+        }
         let engine = match call.what {
             CallKind::Open { generation, .. } if self.unopenable.contains(&(log, generation)) => {
                 Err(Fault::Io("as told".to_owned()))
@@ -169,6 +173,10 @@ impl Machine {
             CallKind::Query(id, transaction) => {
                 Ok(Answer::Queried(*id, engine.query(transaction, &limits)))
             }
+            CallKind::QuerySnapshot(id, key, transaction) => {
+                Ok(Answer::Queried(*id, engine.snapshot(*key).query(transaction, &limits)))
+            }
+            CallKind::CloseSnapshot(_) => unreachable!("handled above"),
             CallKind::Begin(rights, _) => {
                 let limits = SqlLimits { rights: *rights, ..SqlLimits::default() };
                 engine.begin(&limits).map(|()| Answer::Begun)

@@ -331,7 +331,7 @@ impl World {
         consistency: Consistency,
     ) -> RequestId {
         let (id, deadline) = (self.next_id(), self.now + Duration::from_secs(5));
-        let read = Read { id, transaction, consistency, deadline };
+        let read = Read { id, transaction, consistency, snapshot: None, deadline };
         self.with(node, |shard, now| shard.read(now, read));
         id
     }
@@ -610,6 +610,9 @@ fn carry_out(host: &mut Host, what: CallKind, sql: &SqlLimits) -> Result<Answer,
         }
         CallKind::Sync if host.unsynced => return Err(Fault::Io("as told".to_owned())),
         CallKind::Sync => Answer::Synced(engine.sync()?),
+        CallKind::QuerySnapshot(..) | CallKind::CloseSnapshot(_) => {
+            unreachable!("snapshots are tested with whole nodes")
+        }
         CallKind::Query(..) | CallKind::Hash(_) => unreachable!("answered elsewhere"),
     })
 }

@@ -196,3 +196,28 @@ fn what_sqlite_takes_for_damage_is_an_answer_if_there_is_none() {
     assert!(stepped.lost && stepped.error.is_some(), "{stepped:?}");
     assert!(asked.run(&mut at, &["INSERT INTO t VALUES(3)"])[0].is_ok());
 }
+
+#[test]
+fn snapshots_are_released_when_the_wal_is_too_large() {
+    let dir = TempDir::new().unwrap();
+    let (to, answers) = unbounded_channel();
+    let mut asked = Asked { engines: Engines::new(dir.path(), to), answers };
+    asked.ask(CallKind::Open { generation: GENERATION, create: true });
+    let read_position = |asked: &mut Asked| {
+        let transaction = Transaction { statements: vec![Statement::new("SELECT * FROM t")] };
+        let key = quorate_core::snapshot_read::SnapshotKey(1);
+        match asked.ask(CallKind::QuerySnapshot(RequestId(1), key, transaction)) {
+            Answer::Queried(_, Ok((at, Ok(_)))) => at.index,
+            other => panic!("{other:?}"),
+        }
+    };
+    let mut at = 0;
+    asked.run(&mut at, &["CREATE TABLE t(a)"]);
+    assert_eq!(read_position(&mut asked), Index(1));
+    asked.run(&mut at, &["INSERT INTO t VALUES(1)"]);
+    assert_eq!(read_position(&mut asked), Index(1));
+    asked.engines.copies[&LOG].readers.overgrown().store(true, Ordering::SeqCst);
+    assert_eq!(read_position(&mut asked), Index(2));
+    let wal = asked.engines.files.copy(LOG, GENERATION).with_file_name("copy.sqlite-wal");
+    assert_eq!(wal.metadata().unwrap().len(), 0);
+}

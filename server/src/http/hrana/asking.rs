@@ -10,6 +10,7 @@ use super::super::access::Need;
 use super::super::backend::{Answer, Undone};
 use super::inside::Inside;
 use super::proto::Error;
+use super::snapshot;
 use super::stream::{Run, TIMEOUT, is_unknown};
 
 impl Run<'_> {
@@ -43,10 +44,16 @@ impl Run<'_> {
     /// As the database is configured: then it is seen what this node has answered to anybody. A copy that
     /// lags for long is shown as it is, but not to a stream that has seen more.
     pub(super) async fn read(&mut self, statements: Vec<Statement>) -> Result<Vec<Rows>, Undone> {
+        if let Inside::ReadOnly(Some(_)) = self.stream.inside {
+            return self.ask(statements, SqlKind::Read(Consistency::Local)).await;
+        }
         let again = self.stream.seen.map(|_| statements.clone());
         let reply = self.reply(statements, SqlKind::Read(Consistency::AsConfigured)).await;
         match (&reply, again, self.stream.seen) {
             (Ok(Reply::Done { at, .. }), Some(again), Some(seen)) if at.index < seen.at.index => {
+                if let Inside::ReadOnly(too_old) = &mut self.stream.inside {
+                    *too_old = None;
+                }
                 self.ask(again, SqlKind::Read(Consistency::Since(seen))).await
             }
             // The copy here may lack a table that this stream has seen.
@@ -78,6 +85,9 @@ impl Run<'_> {
             return self.step(Statement::new("PRAGMA foreign_keys")).await;
         }
         let pragma = vec![Statement::new("PRAGMA foreign_keys")];
+        if let Inside::ReadOnly(_) = self.stream.inside {
+            return self.read(pragma).await.map_err(|error| self.told(&error)).map(first);
+        }
         // Only who writes enforces them, and knows.
         let written = match self.may_write() {
             true => self.ask(pragma.clone(), SqlKind::Write).await,
@@ -125,7 +135,12 @@ impl Run<'_> {
             kind,
             timeout: TIMEOUT,
         };
-        let Answer { mut result, of } = self.backend.sql(request).await;
+        let Answer { mut result, of } = match (&mut self.stream.inside, kind) {
+            (Inside::ReadOnly(held), SqlKind::Read(_)) => {
+                snapshot::read(self.backend, held, request).await
+            }
+            _ => self.backend.sql(request).await,
+        };
         if count > 0 {
             update_connection(&mut self.stream.connection, &mut result, count);
         }

@@ -3,8 +3,7 @@
 //! One that writes, or may, is open at the owner of the shard, and no other writes while it is: from its
 //! `BEGIN` on, also if that says `DEFERRED`, so that what it reads is what it changes. The owner ends it when
 //! it takes too long, or when nothing is asked of it for a while. One that was begun `READONLY` holds up
-//! nobody: its reads are those of the stream, each at least as new as the one before, and not all of one
-//! state (a batch is, and a single statement).
+//! nobody: it reads from a snapshot (see `snapshot`).
 
 use quorate_core::engine::{Rows, SqlErrorKind, Statement};
 use quorate_core::node::SqlRequest;
@@ -13,6 +12,7 @@ use quorate_core::shard::{Reply, ShardError, SqlKind, TransactionId};
 use super::super::backend::{Backend, Undone};
 use super::asking::set_foreign_keys;
 use super::proto::Error;
+use super::snapshot::Snapshot;
 use super::stream::{Run, TIMEOUT};
 
 /// Where a stream is.
@@ -22,8 +22,8 @@ pub(super) enum Inside {
     /// Outside of any transaction, after a failed `COMMIT` ended the last one. Drivers respond
     /// with `ROLLBACK`, which must succeed or its error would hide that of the `COMMIT`.
     CommitFailed,
-    /// In one that only reads.
-    ReadOnly,
+    /// In one that only reads, with its snapshot once it has read.
+    ReadOnly(Option<Snapshot>),
     /// In one that is open at the owner.
     Open(Open),
     /// In one that is gone, for this reason: until its holder has said ROLLBACK nothing is run, for it
@@ -36,7 +36,7 @@ pub(super) enum Inside {
 
 impl Inside {
     pub(super) fn is_open(&self) -> bool {
-        matches!(self, Self::ReadOnly | Self::Open(_))
+        matches!(self, Self::ReadOnly(_) | Self::Open(_))
     }
 }
 
@@ -139,7 +139,7 @@ impl Run<'_> {
         }
     }
 
-    fn lose(&mut self, reason: String) -> Error {
+    pub(super) fn lose(&mut self, reason: String) -> Error {
         let error = lost(&reason);
         self.stream.inside = Inside::Lost(reason);
         error
@@ -168,7 +168,7 @@ impl Run<'_> {
             Inside::Lost(reason) => return Err(lost_at_commit(&reason)),
             Inside::Elsewhere(error) => return Err(error),
             Inside::Open(open) => self.finish(open).await?,
-            Inside::Nothing | Inside::CommitFailed | Inside::ReadOnly => {}
+            Inside::Nothing | Inside::CommitFailed | Inside::ReadOnly(_) => {}
         }
         self.stream.inside = Inside::Nothing;
         Ok(())
@@ -201,7 +201,7 @@ impl Run<'_> {
     /// `ROLLBACK`.
     pub(super) async fn rollback(&mut self) -> Result<(), Error> {
         match std::mem::replace(&mut self.stream.inside, Inside::Nothing) {
-            Inside::CommitFailed | Inside::ReadOnly | Inside::Lost(_) | Inside::Elsewhere(_) => {
+            Inside::CommitFailed | Inside::ReadOnly(_) | Inside::Lost(_) | Inside::Elsewhere(_) => {
                 Ok(())
             }
             Inside::Nothing => Err(none("rollback")),

@@ -10,6 +10,7 @@
 //! asking     what a stream asks the database
 //! describe   what a statement is, without running it
 //! inside     interactive transactions
+//! snapshot   read-only transactions
 //! holder     whose a stream is
 //! batch      steps with conditions
 //! cursor     a batch whose results come line by line
@@ -44,6 +45,7 @@ mod inside;
 mod path;
 mod problem;
 mod proto;
+mod snapshot;
 mod stream;
 mod streams;
 mod text;

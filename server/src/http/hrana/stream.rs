@@ -284,7 +284,7 @@ impl<'r> Run<'r> {
             match &self.stream.inside {
                 Inside::Lost(reason) => return Err(inside::lost(reason)),
                 Inside::Elsewhere(error) => return Err(error.clone()),
-                Inside::Nothing | Inside::CommitFailed | Inside::ReadOnly | Inside::Open(_) => {}
+                Inside::Nothing | Inside::CommitFailed | Inside::ReadOnly(_) | Inside::Open(_) => {}
             }
         }
         match kind {
@@ -312,7 +312,7 @@ impl<'r> Run<'r> {
 
     /// One statement outside of a transaction, or in one that only reads.
     async fn alone(&mut self, statement: Statement, kind: Kind) -> Result<Rows, Error> {
-        let only_reads = matches!(self.stream.inside, Inside::ReadOnly);
+        let only_reads = matches!(self.stream.inside, Inside::ReadOnly(_));
         if let Kind::Write = kind {
             if only_reads {
                 return Err(read_only());
@@ -329,6 +329,9 @@ impl<'r> Run<'r> {
                 if is_read_only(&error) || is_unknown(&error) && self.may_write() =>
             {
                 self.autocommit_write(statement).await
+            }
+            (Err(Undone::Shard(ShardError::TransactionLost { reason })), _) if only_reads => {
+                Err(self.lose(reason))
             }
             (result, _) => result.map_err(|error| self.told(&error)).map(first),
         }
@@ -362,14 +365,14 @@ impl<'r> Run<'r> {
         }
         match mode {
             // Whoever may only read needs no more.
-            Mode::Deferred if !self.may_write() => self.stream.inside = Inside::ReadOnly,
-            Mode::ReadOnly => self.stream.inside = Inside::ReadOnly,
+            Mode::Deferred if !self.may_write() => self.stream.inside = Inside::ReadOnly(None),
+            Mode::ReadOnly => self.stream.inside = Inside::ReadOnly(None),
             Mode::Deferred | Mode::Immediate => {
                 self.check_right()?;
                 match self.open().await {
                     // A cluster says only now who may only read.
                     Err(Undone::Denied(_)) if mode == Mode::Deferred => {
-                        self.stream.inside = Inside::ReadOnly;
+                        self.stream.inside = Inside::ReadOnly(None);
                     }
                     opened => opened.map_err(|error| self.told(&error))?,
                 }
@@ -421,7 +424,7 @@ pub(super) fn read_only() -> Error {
 #[cfg(test)]
 impl Stream {
     pub(super) fn go_inside(&mut self) {
-        self.inside = Inside::ReadOnly;
+        self.inside = Inside::ReadOnly(None);
     }
 
     pub(super) fn store_something(&mut self) {

@@ -1,0 +1,89 @@
+//! Snapshot workload: a client opens a snapshot with one of its reads and later repeats that read
+//! in the snapshot, through any node. The repetition may fail but must never return other data.
+
+use std::collections::BTreeMap;
+
+use quorate_core::engine::Statement;
+use quorate_core::node::SqlRequest;
+use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind};
+use quorate_core::snapshot_read::{SnapshotId, SnapshotRequest};
+use quorate_core::{ClusterId, CommandId, Index, Input, LogId};
+
+use super::World;
+use super::shown::Shows;
+use crate::counts::Count;
+use crate::outcome::{Verdict, Violation};
+
+/// The state of the workload.
+#[derive(Debug, Default)]
+pub(super) struct SnapshotReads {
+    /// The open snapshot of each client.
+    open: BTreeMap<usize, (SnapshotId, Vec<Statement>, Reply)>,
+    in_flight: BTreeMap<CommandId, (usize, Shows, Expected)>,
+}
+
+#[derive(Debug)]
+enum Expected {
+    /// A new snapshot for these statements.
+    Opened(Vec<Statement>),
+    /// The same reply as when the snapshot was opened.
+    Repeated(Reply),
+    Closed,
+}
+
+impl World {
+    /// Sends a client's next snapshot request based on the read `request`.
+    pub(super) fn snapshot_read(
+        &mut self,
+        (client, host): (usize, usize),
+        of: (ClusterId, LogId),
+        mut request: SqlRequest,
+    ) -> Verdict {
+        let statements = &mut request.transaction.statements;
+        let (operation, expected) = match self.clients.snapshots.open.get(&client).cloned() {
+            None => (SnapshotRequest::Open, Expected::Opened(statements.clone())),
+            Some((id, ..)) if self.client_dice.one_in(8) => {
+                self.clients.snapshots.open.remove(&client);
+                (SnapshotRequest::Close(id), Expected::Closed)
+            }
+            Some((id, first, reply)) => {
+                *statements = first;
+                (SnapshotRequest::Read(id), Expected::Repeated(reply))
+            }
+        };
+        statements.push(operation.marker());
+        request.kind = SqlKind::Read(Consistency::Local);
+        let (by, at, timeout) = (self.run_of(host), self.now, request.timeout);
+        let shows = Shows { by, of, at, timeout, shown: Index::ZERO, as_configured: false };
+        let id = CommandId(self.clients.next());
+        self.clients.snapshots.in_flight.insert(id, (client, shows, expected));
+        self.deliver(host, Input::Sql { id, request }, false)
+    }
+
+    /// Checks the reply to a snapshot request. Returns `None` if `id` is another kind of request.
+    pub(super) fn snapshot_replied(&mut self, id: CommandId, reply: &Reply) -> Option<Verdict> {
+        let (client, shows, expected) = self.clients.snapshots.in_flight.remove(&id)?;
+        self.note_shown(shows, reply);
+        let open = &mut self.clients.snapshots.open;
+        match (expected, reply.clone()) {
+            (Expected::Opened(statements), Reply::Done { at, mut rows }) => {
+                let Some(snapshot) = SnapshotId::take_from(&mut rows) else {
+                    return Some(Err(Violation::new("snapshot-without-id", format!("{reply:?}"))));
+                };
+                open.insert(client, (snapshot, statements, Reply::Done { at, rows }));
+            }
+            (Expected::Repeated(first), Reply::Done { .. } | Reply::Failed(ShardError::Sql(_))) => {
+                if first != *reply {
+                    let detail = format!("client {client} read {first:?} and then {reply:?}");
+                    return Some(Err(Violation::new("snapshot-changed", detail)));
+                }
+                self.counts.add(Count::SnapshotReads);
+            }
+            (Expected::Repeated(_), Reply::Failed(ShardError::TransactionLost { .. })) => {
+                open.remove(&client);
+            }
+            _ => {}
+        }
+        Some(Ok(()))
+    }
+}

@@ -1,0 +1,16 @@
+//! The behaviour tested in `streams`, through `@libsql/client`. Requires npm.
+
+use quorate_tests::drivers::{Language, script};
+
+use super::streams::Cluster;
+
+#[test]
+fn libsql_client_gets_counters_snapshots_and_open_transactions() {
+    let (program, script) = script(Language::JavaScript, "streams.mjs");
+    let cluster = Cluster::start();
+    let addresses = cluster.addresses();
+    let mut args = vec![script.to_str().unwrap(), &cluster.writer];
+    args.extend(addresses.iter().map(String::as_str));
+    let (code, output) = cluster.lab.run_program(1, &program, &args);
+    assert!(code == 0 && output.contains("all done"), "{code}\n{output}");
+}

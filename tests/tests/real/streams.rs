@@ -1,0 +1,380 @@
+//! A Hrana stream behaves like one SQLite connection, at every node and through the proxy.
+
+use std::time::Duration;
+
+use quorate_tests::{Lab, Node, Proxy, eventually, exchange};
+use rusqlite::Connection;
+use rusqlite::types::ValueRef;
+use serde_json::{Value, json};
+
+use super::clients::{settled, token_of};
+use super::databases::{data, verified, with_database};
+
+const DEADLINE: Duration = Duration::from_secs(60);
+const COUNTERS: &str = "SELECT last_insert_rowid(), changes(), total_changes()";
+
+/// Three nodes and a proxy. The database `demo` has copies on the first two nodes.
+pub(super) struct Cluster {
+    proxy: Proxy,
+    nodes: Vec<Node>,
+    pub(super) lab: Lab,
+    pub(super) writer: String,
+    reader: String,
+}
+
+impl Cluster {
+    pub(super) fn start() -> Self {
+        let lab = Lab::loopback();
+        let mut nodes = lab.nodes(3);
+        nodes.iter_mut().for_each(Node::start);
+        lab.one_cluster(&nodes);
+        let [_, writer, reader] = ["admin", "writer", "reader"]
+            .map(|role| token_of(&lab, &nodes[0], &format!("{role}1"), role));
+        // Consecutive statements of a transaction reach the cluster through different nodes.
+        let to = format!("quorate://{}?strategy=round-robin-request", nodes[0].client().unwrap());
+        let proxy = Proxy::start(&lab, "proxy", &["--to", &to]);
+        let cluster = Self { proxy, nodes, lab, writer, reader };
+        cluster.create_database();
+        cluster
+    }
+
+    fn create_database(&self) {
+        let config = self.lab.file("db.json", r#"{"clusters": {"*": {"servers": ["n1", "n2"]}}}"#);
+        self.command(0, &["db", "create", "demo", "--db-config", &config]);
+        self.wait_until_readable();
+    }
+
+    fn wait_until_readable(&self) {
+        settled(&self.nodes);
+        for address in self.addresses() {
+            eventually("the database is readable", DEADLINE, || {
+                self.stream(&address).run("SELECT 1")
+            });
+        }
+    }
+
+    fn command(&self, node: usize, args: &[&str]) {
+        let (code, output) =
+            self.lab.run(1, &[args, &["--data", &data(&self.nodes[node])]].concat());
+        assert_eq!(code, 0, "{args:?}: {output}");
+    }
+
+    /// The two nodes with a copy, the node without one, and the proxy.
+    pub(super) fn addresses(&self) -> Vec<String> {
+        let nodes = self.nodes.iter().map(|node| node.http().unwrap());
+        nodes.chain([self.proxy.address.clone()]).collect()
+    }
+
+    fn stream(&self, address: &str) -> Stream<'_> {
+        Stream {
+            lab: &self.lab,
+            token: &self.writer,
+            address: address.to_owned(),
+            baton: Value::Null,
+        }
+    }
+}
+
+struct Stream<'c> {
+    lab: &'c Lab,
+    token: &'c str,
+    address: String,
+    baton: Value,
+}
+
+impl Stream<'_> {
+    /// Sends one request. Errors have the form `CODE: message`.
+    fn send(&mut self, request: &Value) -> Result<Value, String> {
+        let body = json!({ "baton": self.baton, "requests": [request] }).to_string();
+        let (address, bearer) = (&self.address, format!("Bearer {}", self.token));
+        let post = || exchange(address, "POST", "/db/demo/v3/pipeline", &bearer, &body);
+        let (status, body) = self.lab.inside(1, post)?;
+        if status != 200 {
+            return Err(body);
+        }
+        let mut reply: Value = serde_json::from_str(&body).unwrap();
+        self.baton = reply["baton"].take();
+        let result = &reply["results"][0];
+        match ["code", "message"].map(|field| result["error"][field].as_str()) {
+            [Some(code), Some(message)] => Err(format!("{code}: {message}")),
+            _ => Ok(result["response"].clone()),
+        }
+    }
+
+    /// Runs a statement and returns all its values, separated by spaces.
+    fn run(&mut self, sql: &str) -> Result<String, String> {
+        let response = self.send(&json!({ "type": "execute", "stmt": { "sql": sql } }))?;
+        let rows = response["result"]["rows"].as_array().unwrap();
+        let values = rows.iter().flat_map(|row| row.as_array().unwrap());
+        Ok(values.map(|value| value["value"].as_str().unwrap()).collect::<Vec<_>>().join(" "))
+    }
+
+    fn sequence(&mut self, sql: &str) -> Result<Value, String> {
+        self.send(&json!({ "type": "sequence", "sql": sql }))
+    }
+
+    /// Runs a batch in which each step requires the previous one to succeed. A `ROLLBACK` step
+    /// requires the opposite.
+    fn batch(&mut self, statements: &[&str]) {
+        let step = |(index, sql): (usize, &&str)| {
+            let ok = index.checked_sub(1).map(|step| json!({ "type": "ok", "step": step }));
+            let condition =
+                if *sql == "ROLLBACK" { json!({ "type": "not", "cond": ok }) } else { json!(ok) };
+            json!({ "stmt": { "sql": sql }, "condition": condition })
+        };
+        let steps: Vec<Value> = statements.iter().enumerate().map(step).collect();
+        self.send(&json!({ "type": "batch", "batch": { "steps": steps } })).unwrap();
+    }
+
+    #[track_caller]
+    fn assert_fails(&mut self, sql: &str, expected: &str) {
+        let error = self.run(sql).expect_err(sql);
+        assert!(error.contains(expected), "{sql}: {error}");
+    }
+
+    /// Checks that the connection state equals that of `sqlite`.
+    #[track_caller]
+    fn assert_state(&mut self, sqlite: &Connection, after: &str) {
+        let response = self.send(&json!({ "type": "get_autocommit" })).unwrap();
+        assert_eq!(response["is_autocommit"], sqlite.is_autocommit(), "after {after}");
+        assert_eq!(self.run(COUNTERS), Ok(query(sqlite, COUNTERS).unwrap()), "after {after}");
+    }
+
+    /// Runs each line here and in `sqlite`, and compares the results and the connection state.
+    fn compare(&mut self, sqlite: &Connection, script: &str) {
+        for sql in script.trim().lines() {
+            match (self.run(sql), query(sqlite, sql)) {
+                (Ok(actual), Ok(expected)) => assert_eq!(actual, expected, "{sql}"),
+                (Err(actual), Err(expected)) => {
+                    assert!(actual.contains(&expected.to_string()), "{actual} / {expected}");
+                    assert!(!actual.contains("connection state"), "{actual}");
+                }
+                different => panic!("{sql}: {different:?}"),
+            }
+            self.assert_state(sqlite, sql);
+        }
+    }
+}
+
+fn query(sqlite: &Connection, sql: &str) -> rusqlite::Result<String> {
+    let mut statement = sqlite.prepare(sql)?;
+    let width = statement.column_count();
+    let (mut rows, mut values) = (statement.raw_query(), Vec::new());
+    while let Some(row) = rows.next()? {
+        for column in 0..width {
+            let ValueRef::Integer(value) = row.get_ref(column)? else { panic!("not an integer") };
+            values.push(value.to_string());
+        }
+    }
+    Ok(values.join(" "))
+}
+
+/// Creates empty parent and child tables in the cluster and in a new SQLite database.
+fn reset_tables(cluster: &Cluster, address: &str) -> Connection {
+    let schema = "
+        DROP TABLE IF EXISTS c; DROP TABLE IF EXISTS p; DROP TABLE IF EXISTS log;
+        CREATE TABLE p (id INTEGER PRIMARY KEY);
+        CREATE TABLE c (p REFERENCES p ON DELETE CASCADE DEFERRABLE INITIALLY DEFERRED);
+        CREATE TABLE log (a DEFAULT (last_insert_rowid()), b DEFAULT (changes()), c DEFAULT 0);
+        CREATE TABLE IF NOT EXISTS noise (a)";
+    cluster.stream(address).sequence(schema).unwrap();
+    let sqlite = Connection::open_in_memory().unwrap();
+    sqlite.execute_batch(&format!("PRAGMA foreign_keys = ON; {schema}")).unwrap();
+    sqlite
+}
+
+#[test]
+fn change_counters_match_sqlite() {
+    let log = format!("INSERT INTO log {COUNTERS}");
+    let script = format!(
+        "SELECT 1
+        INSERT INTO p VALUES (41)
+        INSERT INTO c VALUES (last_insert_rowid())
+        INSERT INTO p VALUES (1), (2), (3)
+        SELECT id FROM p WHERE changes() = 3 AND rowid = last_insert_rowid()
+        INSERT INTO log DEFAULT VALUES
+        INSERT INTO p VALUES (50), (last_insert_rowid() + 100) RETURNING id, changes()
+        CREATE TABLE copied AS {COUNTERS}, CAST(1 AS NUMERIC)
+        SELECT * FROM copied
+        DROP TABLE copied
+        UPDATE p SET id = 0 WHERE 0
+        INSERT INTO p VALUES (60), (41)
+        INSERT OR IGNORE INTO p VALUES (61), (41)
+        INSERT INTO missing VALUES (1)
+        INSERT INTO c VALUES (999)
+        WITH x AS (SELECT 41) DELETE FROM p WHERE id IN x
+        CREATE TRIGGER t AFTER INSERT ON p BEGIN {log}; UPDATE log SET c = c; {log}; END
+        INSERT INTO p VALUES (70), (71), (72)
+        INSERT INTO p VALUES (73), (1)
+        INSERT INTO p VALUES (74), (75)
+        BEGIN
+        INSERT INTO p VALUES (last_insert_rowid() + changes())
+        INSERT INTO p VALUES (80), (1)
+        COMMIT
+        BEGIN
+        SAVEPOINT s
+        INSERT INTO p VALUES (90), (91)
+        ROLLBACK TO s
+        ROLLBACK"
+    );
+    let cluster = Cluster::start();
+    let addresses = cluster.addresses();
+    for address in &addresses {
+        let sqlite = reset_tables(&cluster, address);
+        let (mut stream, mut other) = (cluster.stream(address), cluster.stream(address));
+        for sql in script.lines() {
+            if sqlite.is_autocommit() {
+                other.run("INSERT INTO noise VALUES (1), (2), (3), (4), (5)").unwrap();
+            }
+            stream.compare(&sqlite, sql);
+        }
+        let sequence = "INSERT INTO p VALUES (200); INSERT INTO c VALUES (last_insert_rowid())";
+        stream.sequence(sequence).unwrap();
+        sqlite.execute_batch(sequence).unwrap();
+        for last in [&log, "INSERT INTO p VALUES (1)", "INSERT INTO c VALUES (999)"] {
+            let batch = ["BEGIN", &log, "INSERT INTO p VALUES (NULL)", last, "COMMIT", "ROLLBACK"];
+            stream.batch(&batch);
+            if sqlite.execute_batch(&batch[..5].join(";")).is_err() {
+                sqlite.execute_batch("ROLLBACK").unwrap();
+            }
+            stream.assert_state(&sqlite, last);
+        }
+        // The baton carries the counters to another node.
+        stream.address.clone_from(&addresses[0]);
+        stream.compare(&sqlite, "SELECT * FROM log\nSELECT * FROM p\nSELECT * FROM c");
+    }
+    verified(&cluster.lab, &cluster.nodes[0], "demo");
+}
+
+#[test]
+fn shell_keeps_change_counters_between_statements() {
+    let lab = Lab::loopback();
+    let nodes = with_database(&lab, 1);
+    let script = "INSERT INTO t (id) VALUES (40), (41);
+        INSERT INTO t VALUES (50, last_insert_rowid(), changes());
+        SELECT writer, number, total_changes() FROM t WHERE id = last_insert_rowid();";
+    let args = ["shell", "demo", "--mode", "csv", "--data", &data(&nodes[0])];
+    let (code, output, errors) = lab.run_with(1, &args, &[], script);
+    assert!(code == 0 && output.ends_with("\n41,2,3\n"), "{output}{errors}");
+}
+
+#[test]
+fn failed_commit_leaves_the_transaction_open() {
+    let cluster = Cluster::start();
+    for address in cluster.addresses() {
+        let sqlite = reset_tables(&cluster, &address);
+        let mut stream = cluster.stream(&address);
+        let violation = ["BEGIN", "INSERT INTO c VALUES (1)", "COMMIT"];
+        for continuation in [
+            "INSERT INTO p VALUES (2)\nCOMMIT\nROLLBACK\nROLLBACK\nBEGIN\nCOMMIT",
+            "SAVEPOINT s\nDELETE FROM c\nROLLBACK TO s\nCOMMIT\nINSERT INTO p VALUES (1)\nCOMMIT",
+        ] {
+            for form in ["sequence", "batch", "statements"] {
+                match form {
+                    "sequence" => assert!(stream.sequence(&violation.join(";")).is_err()),
+                    "batch" => stream.batch(&violation),
+                    _ => {
+                        stream.sequence(&violation[..2].join(";")).unwrap();
+                        stream.assert_fails("COMMIT", "SQLITE_CONSTRAINT_FOREIGNKEY");
+                    }
+                }
+                sqlite.execute_batch(&violation.join(";")).unwrap_err();
+                stream.assert_state(&sqlite, form);
+                stream.compare(&sqlite, continuation);
+                stream.compare(&sqlite, "SELECT * FROM p UNION ALL SELECT * FROM c\nDELETE FROM p");
+            }
+        }
+    }
+}
+
+#[test]
+fn rollback_succeeds_after_commit_reports_a_lost_transaction() {
+    let cluster = Cluster::start();
+    let addresses = cluster.addresses();
+    for address in &addresses[2..] {
+        reset_tables(&cluster, address);
+        let mut stream = cluster.stream(address);
+        stream.sequence("BEGIN; INSERT INTO p VALUES (1)").unwrap();
+        // This write waits until the owner has ended the idle transaction.
+        cluster.stream(address).run("INSERT INTO p VALUES (2)").unwrap();
+        stream.assert_fails("COMMIT", "TRANSACTION_LOST");
+        stream.run("ROLLBACK").unwrap();
+        assert_eq!(stream.run("SELECT * FROM p").unwrap(), "2");
+    }
+}
+
+#[test]
+fn read_only_transaction_is_a_snapshot() {
+    let cluster = Cluster::start();
+    for address in cluster.addresses() {
+        let mut writer = cluster.stream(&address);
+        for (token, begin) in [(&cluster.writer, "BEGIN READONLY"), (&cluster.reader, "BEGIN")] {
+            writer.sequence("CREATE TABLE a (n); INSERT INTO a VALUES (50), (50)").unwrap();
+            let mut reader = Stream { token, ..cluster.stream(&address) };
+            eventually("the reader sees the rows", DEADLINE, || {
+                let rows = reader.run("SELECT n FROM a")?;
+                if rows == "50 50" { Ok(()) } else { Err(rows) }
+            });
+            reader.run(begin).unwrap();
+            assert_eq!(reader.run("SELECT n FROM a WHERE rowid = 1").unwrap(), "50");
+            writer.run("UPDATE a SET n = iif(rowid = 1, 40, 60)").unwrap();
+            assert_eq!(reader.run("SELECT n FROM a WHERE rowid = 2").unwrap(), "50");
+            writer.run("DROP TABLE a").unwrap();
+            reader.assert_fails("SELECT * FROM missing", "no such table");
+            reader.assert_fails("WITH x AS (SELECT 1) DELETE FROM a", "SQLITE_READONLY");
+            assert_eq!(reader.run("SELECT n FROM a").unwrap(), "50 50");
+            reader.run("COMMIT").unwrap();
+            eventually("the reader sees the DROP", DEADLINE, || {
+                match reader.run("SELECT n FROM a") {
+                    Err(error) if error.contains("no such table") => Ok(()),
+                    other => Err(format!("{other:?}")),
+                }
+            });
+        }
+    }
+    // More transactions than a copy allows at once: ending one releases its snapshot.
+    let transactions = "BEGIN READONLY; SELECT 1; ROLLBACK;".repeat(140);
+    cluster.stream(&cluster.addresses()[2]).sequence(&transactions).unwrap();
+}
+
+#[test]
+fn snapshot_is_lost_after_resync_restore_and_drop() {
+    let cluster = Cluster::start();
+    let addresses = cluster.addresses();
+    let backup = cluster.lab.path("empty.sqlite").display().to_string();
+    cluster.command(0, &["backup", "demo", &backup]);
+    let assert_lost_by = |addresses: &[String], disrupt: &dyn Fn()| {
+        let mut streams: Vec<_> = addresses.iter().map(|address| cluster.stream(address)).collect();
+        let setup = "CREATE TABLE IF NOT EXISTS a AS SELECT 7; BEGIN READONLY; SELECT * FROM a";
+        for stream in &mut streams {
+            stream.sequence(setup).unwrap();
+        }
+        disrupt();
+        for stream in &mut streams {
+            let error = eventually("the snapshot is lost", DEADLINE, || {
+                match stream.run("SELECT * FROM a") {
+                    Ok(rows) => {
+                        assert_eq!(rows, "7");
+                        Err("still readable".to_owned())
+                    }
+                    Err(error) => Ok(error),
+                }
+            });
+            // On a slow machine the idle stream can expire before the disruption is complete.
+            assert!(error.contains("read snapshot") || error.contains("STREAM_EXPIRED"), "{error}");
+            assert_eq!(stream.run("SELECT 1"), Err(error));
+            stream.run("ROLLBACK").unwrap();
+        }
+        cluster.wait_until_readable();
+    };
+    let (_, database) = cluster.nodes[0].get("/db/demo").unwrap();
+    let follower = usize::from(database["shards"]["main"]["owner"] == "n1");
+    assert_lost_by(&addresses[follower..=follower], &|| {
+        cluster.command(follower, &["sync", "demo", "--full", "--force"]);
+    });
+    assert_lost_by(&addresses, &|| cluster.command(0, &["restore", "demo", &backup, "--yes"]));
+    assert_lost_by(&addresses, &|| {
+        cluster.command(0, &["db", "drop", "demo"]);
+        cluster.create_database();
+    });
+}
