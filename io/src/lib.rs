@@ -11,6 +11,8 @@ pub mod config;
 #[cfg(feature = "node")]
 pub mod copies;
 #[cfg(feature = "node")]
+pub mod discovery;
+#[cfg(feature = "node")]
 pub mod engine;
 mod lull;
 pub mod net;

@@ -145,6 +145,16 @@ pub(crate) struct Start {
     /// The PEM file with the key of that certificate
     #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
     pub(crate) tls_key: Option<PathBuf>,
+    /// Nodes to join, instead of using multicast. The list may include this node, so all nodes can
+    /// be started with the same one. Names that do not resolve yet are retried
+    #[arg(long, env = "QUORATE_JOIN", value_name = "HOST[:PORT],...", value_delimiter = ',')]
+    pub(crate) join: Vec<String>,
+    /// Find nodes through a provider, instead of using multicast: `dns:NAME[:PORT]`, `srv:NAME`,
+    /// `aws:region=REGION,tag-key=KEY,tag-value=VALUE` or `k8s:service-name=NAME,namespace=NS`.
+    /// May be repeated
+    // Parsed later, because clap's errors would repeat credentials in the value.
+    #[arg(long, env = "QUORATE_DISCOVER", value_name = "PROVIDER", hide_env_values = true)]
+    pub(crate) discover: Vec<String>,
     /// The group: only nodes of one group become one cluster [default: orientdb]
     #[arg(long, env = "QUORATE_GROUP", value_name = "NAME")]
     pub(crate) group: Option<String>,

@@ -1,6 +1,7 @@
 //! `quorate start`: from flags and files to a running node, and to its end.
 
 pub(crate) mod directory;
+mod discovery;
 pub(crate) mod logging;
 mod loopback;
 mod ports;
@@ -119,9 +120,6 @@ async fn node(args: &Start) -> Result<(), Failure> {
     let data = dir.path().to_owned();
     let last = Ports::read(&data);
     prepared.prefer_port(last.node);
-    if last.node.is_none() {
-        prepared.look_up_members().await;
-    }
     let listening = listening::bind(&listening::HTTP, args.http, last.http).await?;
     let for_clients = listening::bind(&listening::CLIENTS, args.client, last.client).await?;
     let (handle, inbox) = runtime::channel();
@@ -247,7 +245,7 @@ fn unopened(error: RuntimeError) -> Failure {
     match error {
         RuntimeError::Store(error) => Failure::Storage(error.to_string()),
         RuntimeError::Random(_) | RuntimeError::Thread(_) => Failure::Refused(error.to_string()),
-        RuntimeError::Network(_) | RuntimeError::Members(_) => Failure::Usage(error.to_string()),
+        RuntimeError::Network(_) => Failure::Usage(error.to_string()),
     }
 }
 

@@ -9,6 +9,7 @@ use comfy_table::{Attribute, Cell, Color, ContentArrangement, Table, presets};
 use indicatif::HumanBytes;
 use quorate_core::State;
 use quorate_core::configuration::{Registration, Role};
+use quorate_core::node::{BootstrapBlocker, SeedSourceState};
 
 use crate::http::CopyNews;
 use crate::view::{ServerHealth, ServerView, StatusView, Unserved};
@@ -208,6 +209,7 @@ fn reasons(view: &StatusView) -> Vec<String> {
             short(other)
         ));
     }
+    reasons.extend(discovery_problems(view));
     if let Some(refused) = &view.join_refused {
         reasons.push(format!("JOIN REFUSED: {refused}. The node goes on asking."));
     }
@@ -256,6 +258,24 @@ fn reasons(view: &StatusView) -> Vec<String> {
     reasons.extend(view.copies.iter().filter_map(copy));
     reasons.extend(view.warnings.iter().cloned());
     reasons
+}
+
+/// One line for each discovery source that does not work, with the effect on this node.
+fn discovery_problems(view: &StatusView) -> Vec<String> {
+    let effect = match view.bootstrap_blocker {
+        Some(_) => "The node keeps trying and will not bootstrap a cluster meanwhile.",
+        None => "The node keeps trying; cluster membership is not affected.",
+    };
+    let problems = view.discovery.iter().filter_map(|source| match &source.state {
+        SeedSourceState::Ok { .. } => None,
+        SeedSourceState::Pending => Some(format!("{}: no response yet", source.name)),
+        SeedSourceState::Failed { error } => Some(format!("{}: {error}", source.name)),
+    });
+    let unreachable = (view.bootstrap_blocker == Some(BootstrapBlocker::SeedsUnreachable)).then(|| {
+        "none of the listed nodes is reachable; check their ports and the firewall, or list this \
+         node too if it is the first of a new cluster".to_owned()
+    });
+    problems.chain(unreachable).map(|problem| format!("DISCOVERY: {problem}. {effect}")).collect()
 }
 
 /// What is said of a copy that is not whole.

@@ -9,6 +9,7 @@ use quorate_core::configuration::{
     Configuration, CopyStatus, Registration, Role, Server, ServerStatus, ShardRef,
 };
 use quorate_core::copies::CopyReport;
+use quorate_core::node::{BootstrapBlocker, SeedSource};
 use quorate_core::{Counters, LogId, NoQuorum, NodeId, Protocol, State, Status};
 use quorate_io::runtime::Layout;
 use serde::{Deserialize, Serialize};
@@ -48,6 +49,11 @@ pub(crate) struct StatusView {
     pub(crate) needed_by: Vec<String>,
     /// Addresses whose nodes refused this one, or were refused, of late.
     pub(crate) refused: Vec<SocketAddr>,
+    /// The discovery sources and the outcome of their latest lookups.
+    #[serde(default)]
+    pub(crate) discovery: Vec<SeedSource>,
+    /// Why discovery keeps this node from bootstrapping a cluster, if it does.
+    pub(crate) bootstrap_blocker: Option<BootstrapBlocker>,
     /// Why the cluster would not let this node in.
     pub(crate) join_refused: Option<String>,
     /// Other clusters of this group that hold databases, as this one does.
@@ -227,6 +233,8 @@ impl StatusView {
             no_quorum: status.no_quorum.clone(),
             needed_by: needed_by(status),
             refused: status.refused.clone(),
+            discovery: status.seed_sources.clone(),
+            bootstrap_blocker: status.bootstrap_blocker,
             join_refused: status.join_refused.as_ref().map(ToString::to_string),
             split_with: status.split_with.iter().map(ToString::to_string).collect(),
             clashes: status.clashes.iter().map(|(c, why)| (c.to_string(), why.clone())).collect(),

@@ -30,6 +30,8 @@ pub struct Node {
     pub flags: Vec<String>,
     /// Where it has its temporary files, if not where the system has them.
     pub temp: Option<PathBuf>,
+    /// A command that prepares the environment and then executes its arguments, such as `env A=b`.
+    pub launcher: Vec<String>,
     pub(crate) space: Arc<Namespace>,
     log: PathBuf,
     child: Option<Child>,
@@ -42,6 +44,7 @@ impl Node {
             data: dir.join(name),
             flags,
             temp: None,
+            launcher: Vec::new(),
             space,
             log: dir.join(format!("{name}.log")),
             child: None,
@@ -82,7 +85,9 @@ impl Node {
 
     fn spawn(&mut self, log: File, more: &[&str]) {
         assert!(self.child.is_none(), "{} runs already", self.name);
-        let mut command = self.space.command(quorate());
+        let mut words = self.launcher.iter().map(Path::new).chain([quorate()]);
+        let mut command = self.space.command(words.next().expect("a program"));
+        command.args(words);
         command.args(["start", "--name", &self.name, "--data"]).arg(&self.data);
         command.args(&self.flags).args(more);
         command.envs(self.temp.iter().map(|temp| ("SQLITE_TMPDIR", temp)));

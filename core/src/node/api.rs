@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use super::seeds::{BootstrapBlocker, SeedSource};
 use super::{LocalAccess, LocalPeers, OwnCopy};
 use crate::configuration::{
     Addresses, ConfigCommand, Configuration, Defaults, Registration, Rejection, Role,
@@ -93,6 +94,8 @@ pub struct NodeConfig {
     pub found_where_heard: bool,
     /// Addresses that may be other nodes (the TCP/IP member list); [`Input::Seeds`] replaces them.
     pub seeds: Vec<SocketAddr>,
+    /// The sources of `seeds` and their state; [`Input::Seeds`] replaces them.
+    pub seed_sources: Vec<SeedSource>,
     /// Whether to send announcements and heed those of others.
     pub multicast: bool,
     /// Cluster-wide defaults, used if this node founds.
@@ -204,10 +207,12 @@ pub enum Input {
         /// Where.
         addresses: Addresses,
     },
-    /// The member list was resolved anew.
+    /// The result of a discovery source has changed.
     Seeds {
-        /// All of it.
+        /// The addresses from all sources.
         addrs: Vec<SocketAddr>,
+        /// The state of every source.
+        sources: Vec<SeedSource>,
     },
     /// Somebody wants a transaction run; answered once by [`Output::SqlReply`].
     Sql {
@@ -761,6 +766,10 @@ pub struct Status {
     pub unreachable: Vec<NodeId>,
     /// Addresses whose nodes refused this one or were refused of late.
     pub refused: Vec<SocketAddr>,
+    /// The state of the discovery sources.
+    pub seed_sources: Vec<SeedSource>,
+    /// Why discovery keeps this node from bootstrapping a cluster, if it does.
+    pub bootstrap_blocker: Option<BootstrapBlocker>,
     /// The last reason for which the cluster would not let this node in.
     pub join_refused: Option<Rejection>,
     /// Other clusters of this name that hold databases while this one does too.
@@ -819,6 +828,7 @@ impl NodeConfig {
             },
             found_where_heard: false,
             seeds: Vec::new(),
+            seed_sources: Vec::new(),
             multicast: true,
             defaults: Defaults::default(),
             timings: Timings::default(),

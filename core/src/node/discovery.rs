@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::persist::Then;
-use super::{Node, Output, State};
+use super::{BootstrapBlocker, Node, Output, State};
 use crate::configuration::ConfigCommand;
 use crate::faults::{self, Fault};
 use crate::ids::{ClusterId, ConfigVersion, LogId, NodeId};
@@ -35,6 +35,8 @@ pub(super) struct Discovery {
     sightings: BTreeMap<NodeId, Sighting>,
     /// Since when it has been looking.
     since: Time,
+    /// Whether a [`BootstrapBlocker`] applied at the last check.
+    blocked: bool,
     /// The smaller ids that were waited for, and until when.
     deferred: BTreeMap<NodeId, Time>,
     next_announce: Time,
@@ -154,8 +156,27 @@ impl Node {
         }
     }
 
+    /// Why the discovery sources keep this node from bootstrapping, if they do.
+    pub(super) fn bootstrap_blocker(&self) -> Option<BootstrapBlocker> {
+        if self.state != State::Discovering || self.config.seed_sources.is_empty() {
+            return None;
+        }
+        let is_own =
+            |seed: &SocketAddr| *seed == self.config.addresses.node || self.dialer.is_myself(*seed);
+        let is_listed = self.config.seeds.iter().any(is_own);
+        BootstrapBlocker::find(&self.config.seed_sources, !self.links.peers().is_empty(), is_listed)
+    }
+
     /// Founds a cluster if nobody is there to join and nobody with a smaller id is about to.
     pub(super) fn maybe_found(&mut self) {
+        if self.bootstrap_blocker().is_some() {
+            self.discovery.blocked = true;
+            return;
+        }
+        if std::mem::take(&mut self.discovery.blocked) {
+            // The search starts only now: give the new addresses the full time to answer.
+            self.discovery.begin(self.now);
+        }
         let (now, timings) = (self.now, &self.config.timings);
         let waited = now.since(self.discovery.since);
         if self.state != State::Discovering || !self.started || waited < timings.found_wait {

@@ -34,6 +34,7 @@ mod readiness;
 mod report;
 mod requests;
 mod restore;
+mod seeds;
 mod settle;
 mod shards;
 mod shown;
@@ -54,6 +55,7 @@ pub use api::{
     Command, CommandError, Counters, DialError, Event, Input, NoQuorum, NodeConfig, Output, Reply,
     SqlRequest, State, Status, StopReason, SyncStart, Timings,
 };
+pub use seeds::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState};
 
 use crate::configuration::Configuration;
 use crate::ids::{ClusterId, LinkId, LogId, NodeId, Start};
@@ -314,7 +316,8 @@ impl Node {
             Input::Persisted { id } => self.on_persisted(id),
             Input::StorageFailed { reason } => self.stop(StopReason::StorageFailed(reason)),
             Input::Moved { addresses } => self.on_moved(addresses),
-            Input::Seeds { addrs } => {
+            Input::Seeds { addrs, sources } => {
+                self.config.seed_sources = sources;
                 self.config.seeds = addrs;
                 self.next_dial = self.now;
             }

@@ -227,6 +227,8 @@ impl Node {
                 .collect(),
             unreachable: self.unreachable_servers(),
             refused: self.dialer.refused(now),
+            seed_sources: self.config.seed_sources.clone(),
+            bootstrap_blocker: self.bootstrap_blocker(),
             join_refused: self.joining.refused.clone(),
             split_with: self.merge.split_with.keys().copied().collect(),
             clashes: (self.merge.split_with.iter())

@@ -171,6 +171,14 @@ pub enum ConfigError {
         /// The element of the second.
         second: String,
     },
+    /// The settings of a discovery provider are invalid.
+    #[error("{place}: {reason}")]
+    Provider {
+        /// The provider's element.
+        place: Place,
+        /// The invalid setting and how to correct it.
+        reason: String,
+    },
     /// An enabled way of finding the others that Quorate does not have.
     #[error("{place}: is enabled, but Quorate cannot find nodes this way yet; {instead}")]
     NotBuilt {

@@ -6,7 +6,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use thiserror::Error;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::error::Bounds;
@@ -18,8 +17,6 @@ use super::ports::Port;
 /// How long one name may take to resolve: a resolver asks its second name server after five seconds, and for each
 /// domain of its search list anew.
 const LOOKUP_LIMIT: Duration = Duration::from_secs(30);
-/// How many names are resolved at once: each takes a thread while it lasts.
-const LOOKUPS_AT_ONCE: usize = 16;
 
 /// One entry of the list.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -138,17 +135,6 @@ pub struct Candidates {
     pub hosts: Vec<(String, Vec<u16>)>,
 }
 
-/// What the list says after names were resolved.
-#[derive(Debug, Default)]
-pub struct Resolved {
-    /// Addresses, none twice, at most [`Bounds::CANDIDATES`].
-    pub addresses: Vec<SocketAddr>,
-    /// Names that did not resolve this time. Not fatal: they may later.
-    pub failed: Vec<(String, io::Error)>,
-    /// How many addresses were left out because there were more than the bound.
-    pub left_out: usize,
-}
-
 impl Members {
     /// The ports that an entry stands for.
     fn ports(&self, port: Option<u16>) -> Vec<u16> {
@@ -191,76 +177,6 @@ impl Members {
             }
         }
         Ok(candidates)
-    }
-
-    /// Expands the list and asks the system's resolver for its names, sixteen at a
-    /// time and each for at most thirty seconds. A name that does not resolve is reported, not
-    /// fatal. Call it again from time to time: containers and their addresses come and go.
-    ///
-    /// `came` is told what is known whenever a name has been answered: one that takes long holds up no other.
-    ///
-    /// # Errors
-    /// [`TooManyCandidates`], as [`expand`](Self::expand).
-    pub async fn resolve(
-        &self,
-        mut came: impl FnMut(&[SocketAddr]),
-    ) -> Result<Resolved, TooManyCandidates> {
-        let Candidates { addresses, hosts } = self.expand()?;
-        came(&addresses);
-        // In the order in which they come; what is returned is in that of the list.
-        let (mut known, mut known_set) =
-            (addresses.clone(), addresses.iter().copied().collect::<BTreeSet<_>>());
-        let mut seen: BTreeSet<SocketAddr> = addresses.iter().copied().collect();
-        let mut resolved = Resolved { addresses, ..Resolved::default() };
-        for batch in hosts.chunks(LOOKUPS_AT_ONCE) {
-            let mut lookups = JoinSet::new();
-            for (at, (name, _)) in batch.iter().enumerate() {
-                let name = name.clone();
-                lookups.spawn(async move { (at, lookup(&name).await) });
-            }
-            let mut answers = Vec::with_capacity(batch.len());
-            while let Some(answer) = lookups.join_next().await {
-                let Ok((at, answer)) = answer else { continue };
-                if let Ok(ips) = &answer {
-                    let mut sofar = Resolved { addresses: known, ..Resolved::default() };
-                    self.add(&mut sofar, &mut known_set, ips, &batch[at].1);
-                    known = sofar.addresses;
-                    came(&known);
-                }
-                answers.push((at, answer));
-            }
-            answers.sort_by_key(|(at, _)| *at);
-            for ((_, answer), (name, ports)) in answers.into_iter().zip(batch) {
-                match answer {
-                    Ok(ips) => self.add(&mut resolved, &mut seen, &ips, ports),
-                    Err(error) => resolved.failed.push((name.clone(), error)),
-                }
-            }
-        }
-        Ok(resolved)
-    }
-
-    fn add(
-        &self,
-        resolved: &mut Resolved,
-        seen: &mut BTreeSet<SocketAddr>,
-        ips: &[IpAddr],
-        ports: &[u16],
-    ) {
-        for ip in ips.iter().filter(|ip| self.interfaces.allow(**ip)) {
-            for port in ports {
-                let address = SocketAddr::new(*ip, *port);
-                if seen.contains(&address) {
-                    continue;
-                }
-                if resolved.addresses.len() < Bounds::CANDIDATES {
-                    seen.insert(address);
-                    resolved.addresses.push(address);
-                } else {
-                    resolved.left_out += 1;
-                }
-            }
-        }
     }
 }
 

@@ -38,6 +38,7 @@ mod members;
 mod note;
 mod pattern;
 mod ports;
+mod provider;
 mod public;
 mod secret;
 mod settings;
@@ -53,14 +54,17 @@ pub use database::{
 };
 pub use error::{Bounds, ConfigError, Place};
 pub use hazelcast::{
-    At, Aws, DEFAULT_GROUP, Discovery, Group, Hazelcast, Join, Multicast, Network, Properties,
-    SymmetricEncryption, TcpIp,
+    At, DEFAULT_GROUP, Group, Hazelcast, Join, Multicast, Network, Properties, SymmetricEncryption,
+    TcpIp,
 };
 pub use interfaces::{Interfaces, NoInterface, Patterns};
-pub use members::{Candidates, Member, Members, Resolved, TooManyCandidates};
+pub use members::{Candidates, Member, Members, TooManyCandidates};
 pub use note::{Level, Note};
 pub use pattern::{AddressPattern, V4Pattern, V6Pattern};
 pub use ports::{Port, parse_outbound_ports};
+pub use provider::{
+    AwsCredentials, Ec2Config, KubernetesConfig, KubernetesSelector, ProviderConfig,
+};
 pub use public::PublicAddress;
 pub use secret::Secret;
 pub use settings::{EncryptionSettings, MulticastSettings, Settings};

@@ -13,6 +13,7 @@ use super::interfaces::{Interfaces, Patterns};
 use super::members::Members;
 use super::note::{Note, Notes};
 use super::ports::Port;
+use super::provider::ProviderConfig;
 use super::public::PublicAddress;
 use super::secret::Secret;
 use super::timings;
@@ -63,6 +64,10 @@ pub struct Settings {
     pub multicast: Option<MulticastSettings>,
     /// The TCP/IP member list; `None`: there is none.
     pub members: Option<Members>,
+    /// The DNS, EC2 and Kubernetes discovery providers.
+    pub providers: Vec<ProviderConfig>,
+    /// Whether a detected cloud provider replaces multicast.
+    pub auto_detect: bool,
     /// How long dialling another node may take.
     pub connect_timeout: Duration,
     /// What this node makes of the cluster if it founds one.
@@ -141,6 +146,8 @@ impl Settings {
             public_address: network.public_address,
             multicast: multicast.enabled.then(|| MulticastSettings::of(multicast)),
             members,
+            providers: network.join.providers,
+            auto_detect: network.join.auto_detect,
             connect_timeout: network.join.tcp_ip.connection_timeout,
             defaults,
             database,
@@ -174,13 +181,7 @@ impl Hazelcast {
     /// What holds without a file: as in the one that OrientDB ships, without its properties.
     #[must_use]
     pub fn without_file() -> Self {
-        let mut network = Network::default();
-        network.join.multicast = Multicast {
-            enabled: true,
-            group: Ipv4Addr::new(235, 1, 1, 1),
-            port: 2434,
-            ..Multicast::default()
-        };
+        let network = Network::default();
         Self { group: Group::default(), network, properties: super::Properties::default() }
     }
 }

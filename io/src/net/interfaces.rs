@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::advertised::Shown;
 use super::filter::AddressFilter;
@@ -114,6 +114,18 @@ pub(crate) fn best(
         None if filter.is_empty() => Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
         None => None,
     }
+}
+
+/// The loopback address to listen on, if the filter allows one and no other address of this host.
+#[must_use]
+pub fn loopback_only(filter: &AddressFilter) -> Option<IpAddr> {
+    let is_network = |host: &HostAddress| !host.ip.is_loopback() && filter.allows(host.ip);
+    if filter.is_empty() || list().ok()?.iter().any(is_network) {
+        return None;
+    }
+    // 127.0.0.2 and up are usable although the system does not list them.
+    let v4 = (1..=u16::MAX).map(u16::to_be_bytes).map(|[c, d]| IpAddr::from([127, 0, c, d]));
+    v4.chain([Ipv6Addr::LOCALHOST.into()]).find(|ip| filter.allows(*ip))
 }
 
 /// Whether an interface is one of those that containers and virtual machines of this host are behind, by how they

@@ -35,5 +35,6 @@ pub use config::{
 pub use credentials::{Credentials, EncryptionSettings};
 pub use events::{NetCounters, NetEvent, Trouble};
 pub use filter::{AddressFilter, AddressPattern, PatternError};
+pub use interfaces::loopback_only;
 pub use limits::Source;
 pub use transport::Transport;

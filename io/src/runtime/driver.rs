@@ -23,9 +23,8 @@ use super::engines::{Answered, Engines};
 use super::entries::{Entries, EntryReader};
 use super::handle::{Ask, Inbox, NoSnapshot, SqlAnswer};
 use super::narrator::Narrator;
-use super::seeds;
-use crate::config::Members;
 use crate::copies::Files;
+use crate::discovery::{self, SeedUpdate, Sources};
 use crate::engine::{ensure_temp_dir, prepare_watchdog};
 use crate::lull::Lull;
 use crate::net::{NetConfig, NetEvent, StartError, Transport, Trouble};
@@ -49,10 +48,8 @@ pub struct Setup {
     pub node: NodeConfig,
     /// Sockets.
     pub net: NetConfig,
-    /// The TCP/IP member list.
-    pub members: Option<Members>,
-    /// What is known of its names already.
-    pub found: Vec<SocketAddr>,
+    /// The sources of other nodes' addresses, apart from multicast.
+    pub discovery: Sources,
     /// Where others reach HTTP; an unspecified IP stands for the node's own. `None`: nowhere.
     pub http: Option<SocketAddr>,
     /// Where others reach the port for clients, likewise.
@@ -68,9 +65,6 @@ pub enum RuntimeError {
     /// The sockets cannot be opened.
     #[error(transparent)]
     Network(#[from] StartError),
-    /// The member list is too long.
-    #[error(transparent)]
-    Members(#[from] crate::config::TooManyCandidates),
     /// No thread can be started.
     #[error("cannot start a thread: {0}; the limit of processes of this user may be reached")]
     Thread(std::io::Error),
@@ -90,8 +84,8 @@ pub struct Runtime {
     /// Where it listens for HTTP and for clients.
     listening: (Option<SocketAddr>, Option<SocketAddr>),
     network: mpsc::Receiver<NetEvent>,
-    seeds: mpsc::Receiver<Vec<SocketAddr>>,
-    resolver: Option<JoinHandle<()>>,
+    seeds: mpsc::Receiver<SeedUpdate>,
+    resolver: JoinHandle<()>,
     engines: Engines,
     engine_answers: mpsc::UnboundedReceiver<Answered>,
     entry_reader: EntryReader,
@@ -128,7 +122,7 @@ enum Happened {
     Entries(Entries),
     Copy(CopyAnswered),
     Ask(Ask),
-    Seeds(Vec<SocketAddr>),
+    Seeds(SeedUpdate),
 }
 
 /// How many sources there are beside the timer.
@@ -170,10 +164,7 @@ impl Runtime {
     /// # Panics
     /// Outside of a tokio runtime.
     pub fn open(setup: Setup, dir: DataDir) -> Result<Self, RuntimeError> {
-        let Setup { node: mut config, net, members, found, http, client } = setup;
-        if let Some(members) = &members {
-            members.expand()?;
-        }
+        let Setup { node: mut config, net, discovery, http, client } = setup;
         let (completed, durable) = mpsc::unbounded_channel();
         let complete = move |completion| {
             // After the end of the node nobody waits for it.
@@ -196,8 +187,9 @@ impl Runtime {
         let transport = Transport::start(net, id, events)?;
         config.addresses = addresses(transport.advertised_addr(), (http, client));
         config.found_where_heard = !transport.is_advertised_by_choice();
-        let (seeds, resolver) = resolver(members, &config.seeds);
-        config.seeds.extend(found);
+        config.seed_sources = discovery.pending();
+        let (seed_updates, seeds) = mpsc::channel(1);
+        let resolver = tokio::spawn(discovery::poll(discovery, config.seeds.clone(), seed_updates));
         let clock = Clock(Instant::now());
         let node = new_node(config, recovered, clock.now())?;
         Ok(Self {
@@ -304,9 +296,7 @@ impl Runtime {
         debug!(%reason, "the node has ended");
         // Nobody answers any more: whoever waits may ask another server.
         self.sql_replies.clear();
-        if let Some(resolver) = &self.resolver {
-            resolver.abort();
-        }
+        self.resolver.abort();
         let name = self.node.status(self.clock.now()).name;
         self.transport.shutdown().await;
         let (mut engines, mut copies) = (self.engines, self.copies);
@@ -384,7 +374,7 @@ impl Runtime {
             Some(entries) = self.entries.recv() => Happened::Entries(entries),
             Some(answered) = self.copy_answers.recv() => Happened::Copy(answered),
             Some(ask) = inbox.next() => Happened::Ask(ask),
-            Some(addrs) = self.seeds.recv() => Happened::Seeds(addrs),
+            Some(update) = self.seeds.recv() => Happened::Seeds(update),
         }
     }
 
@@ -401,7 +391,7 @@ impl Runtime {
             Happened::Entries((log, id, result)) => Some(Input::LogRead { log, id, result }),
             Happened::Copy((log, answer)) => Some(Input::Copy { log, answer }),
             Happened::Ask(ask) => self.answer(ask),
-            Happened::Seeds(addrs) => Some(Input::Seeds { addrs }),
+            Happened::Seeds(SeedUpdate { addrs, sources }) => Some(Input::Seeds { addrs, sources }),
         }
     }
 
@@ -594,17 +584,6 @@ fn addresses(node: SocketAddr, listening: (Option<SocketAddr>, Option<SocketAddr
         false => at,
     };
     Addresses { node, client: client.map(reached), http: http.map(reached) }
-}
-
-/// Starts the task that keeps the member list resolved, if there is a list.
-fn resolver(
-    members: Option<Members>,
-    extra: &[SocketAddr],
-) -> (mpsc::Receiver<Vec<SocketAddr>>, Option<JoinHandle<()>>) {
-    let (sender, seeds) = mpsc::channel(1);
-    let extra = extra.to_vec();
-    let task = members.map(|members| tokio::spawn(seeds::resolve(members, extra, sender)));
-    (seeds, task)
 }
 
 fn new_node(config: NodeConfig, recovered: Recovered, now: Time) -> Result<Node, RuntimeError> {

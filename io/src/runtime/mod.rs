@@ -6,7 +6,7 @@
 //! ```text
 //! net::Transport ── events ───┐
 //! store (its thread) ─ done ──┤                  ┌── Persist ──> store
-//! config::Members ── seeds ───┼─> Runtime::run ──┼── Packet, Dial, Close, Datagram ──> transport
+//! discovery ──────── seeds ───┼─> Runtime::run ──┼── Packet, Dial, Close, Datagram ──> transport
 //! Handle (HTTP, signals) ─────┤   owns the Node  ├── Reply ──> Handle
 //! timer ──────────────────────┘                  └── Event ──> Handle's listeners, and the log
 //! ```
@@ -20,7 +20,6 @@ mod mailbox;
 mod narrator;
 mod readers;
 mod refusals;
-mod seeds;
 mod snapshot;
 
 pub use driver::{Ended, Runtime, RuntimeError, Setup};

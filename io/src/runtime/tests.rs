@@ -29,7 +29,7 @@ fn setup(seeds: Vec<SocketAddr>) -> Setup {
     node.multicast = false;
     node.timings.found_wait = Duration::from_millis(if seeds.is_empty() { 0 } else { 5_000 });
     node.seeds = seeds;
-    Setup { node, net, members: None, found: Vec::new(), http: None, client: None }
+    Setup { node, net, discovery: Default::default(), http: None, client: None }
 }
 
 struct Running {

@@ -51,7 +51,9 @@ fn filter(log: &str) -> Result<EnvFilter, Failure> {
     if let Some(word) = words.find(|word| !is_level(word)) {
         return Err(wrong(&format!("'{word}' is no level")));
     }
-    EnvFilter::try_new(log).map_err(|error| wrong(&error.to_string()))
+    // The HTTP client and the AWS signer log requests and responses, including credentials.
+    EnvFilter::try_new(format!("{log},ureq=off,reqsign=off"))
+        .map_err(|error| wrong(&error.to_string()))
 }
 
 #[cfg(test)]

@@ -16,6 +16,26 @@ pub(super) fn applies(args: &Start, settings: &Settings) -> bool {
     settings.password_is_public() && args.config.is_none() && args.bind.is_none()
 }
 
+/// Refuses `--join` and `--discover` unless they lead only to loopback addresses.
+///
+/// # Errors
+/// [`Failure::Usage`] with the flag that is missing.
+pub(super) fn check_discovery(settings: &Settings) -> Result<(), Failure> {
+    let listed = settings.members.as_ref().and_then(|members| members.expand().ok());
+    let lists_other_hosts = listed.is_some_and(|listed| {
+        listed.addresses.iter().any(|address| !address.ip().is_loopback())
+            || listed.hosts.iter().any(|(name, _)| name != "localhost")
+    });
+    if !lists_other_hosts && settings.providers.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::Usage(
+        "--join and --discover cannot reach other hosts without a cluster password; the node was \
+         not started. Start every node with the same --password-file FILE"
+            .to_owned(),
+    ))
+}
+
 /// Confines links and multicast discovery to the loopback interface.
 pub(super) fn confine(net: &mut NetConfig) {
     net.bind = Ipv4Addr::LOCALHOST.into();

@@ -4,19 +4,19 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::time::Duration;
 
 use quorate_core::configuration::{Configuration, DatabaseRules, check_server_name};
 use quorate_core::shard::ShardLimits;
 use quorate_core::{NodeConfig, Protocol};
 use quorate_io::config::{
-    self, ConfigError, DatabaseConfig, Hazelcast, Level, Members, Note, Secret, Settings, Variables,
+    self, ConfigError, DatabaseConfig, Hazelcast, Level, Note, Secret, Settings, Variables,
 };
+use quorate_io::discovery::Sources;
 use quorate_io::net::{self, AddressFilter, Credentials, MulticastConfig, NetConfig};
 use quorate_io::runtime::Setup;
 use tracing::{info, warn};
 
-use super::loopback;
+use super::{discovery, loopback};
 use crate::cli::{Listen, Start};
 use crate::exit::Failure;
 
@@ -25,9 +25,7 @@ use crate::exit::Failure;
 pub(super) struct Prepared {
     node: NodeConfig,
     net: NetConfig,
-    members: Option<Members>,
-    /// What is known of its names.
-    found: Vec<SocketAddr>,
+    discovery: Sources,
     /// Whether the node stays on loopback because no password was given.
     pub(super) loopback_default: bool,
     /// What an operator should do something about: said in the log, and with the status.
@@ -55,6 +53,7 @@ pub(super) fn prepare(args: &Start) -> Result<Prepared, Failure> {
     let mut net = net(args, &settings)?;
     let loopback_default = loopback::applies(args, &settings);
     if loopback_default {
+        loopback::check_discovery(&settings)?;
         loopback::confine(&mut net);
     }
     let copy_rate_max = args.copy_rate.map(|megabytes| megabytes * 1_000_000);
@@ -69,45 +68,24 @@ pub(super) fn prepare(args: &Start) -> Result<Prepared, Failure> {
         addresses: NodeConfig::loopback("", 0).addresses,
         found_where_heard: false,
         seeds: Vec::new(),
+        seed_sources: Vec::new(),
         multicast: settings.multicast.is_some(),
         defaults: settings.defaults.clone(),
         timings: settings.timings.clone(),
         protocol: Protocol::NEWEST,
         brings_to: None,
     };
-    if settings.multicast.is_none() && settings.members.is_none() {
-        warn!("neither multicast nor a member list is enabled: this node looks for nobody");
+    let discovery = discovery::sources(args, &settings)?;
+    if settings.multicast.is_none() && discovery.is_empty() {
+        warn!("no discovery method is enabled: this node does not look for other nodes");
     }
     let default_database = args.default_database.clone();
     let given = args.db_config.is_some();
     let rules = if given { settings.database.rules() } else { DatabaseRules::default() };
-    let (members, found) = (settings.members, Vec::new());
-    Ok(Prepared { node, net, members, found, loopback_default, warnings, rules, default_database })
+    Ok(Prepared { node, net, discovery, loopback_default, warnings, rules, default_database })
 }
 
-/// A node that is started for the first time waits so long for the names of its member list.
-const FIRST_LOOK: Duration = Duration::from_secs(15);
-
 impl Prepared {
-    /// Looks up the names of the member list. A node that knows nobody yet founds a cluster of its own after half
-    /// a second, and a name server may take longer.
-    pub(super) async fn look_up_members(&mut self) {
-        let Some(members) = &self.members else { return };
-        if members.expand().is_ok_and(|listed| listed.hosts.is_empty()) {
-            return;
-        }
-        let found = &mut self.found;
-        let resolved = members.resolve(|known| *found = known.to_vec());
-        if tokio::time::timeout(FIRST_LOOK, resolved).await.is_err() {
-            warn!(
-                known = self.found.len(),
-                "no name server has told all addresses of the member list in {} s: this node starts with those \
-                 that it knows, and goes on asking",
-                FIRST_LOOK.as_secs()
-            );
-        }
-    }
-
     /// The port of the last start is tried before all others, where there is a choice.
     pub(super) fn prefer_port(&mut self, port: Option<u16>) {
         self.net.port_preferred = port;
@@ -120,8 +98,7 @@ impl Prepared {
         Setup {
             node: self.node.clone(),
             net: self.net.clone(),
-            members: self.members.clone(),
-            found: self.found.clone(),
+            discovery: self.discovery.clone(),
             http: http.filter(reached),
             client: client.filter(reached),
         }
@@ -172,6 +149,7 @@ fn settings(args: &Start) -> Result<Settings, Failure> {
     if let Some(path) = &args.password_file {
         settings.password = password(path)?;
     }
+    discovery::configure(args, &mut settings)?;
     // All nodes are started alike: whoever is listed without a port is at the one given here. Port 0,
     // which the system chooses, says nothing of the others.
     if let (Some(port @ 1..), Some(members)) = (args.port, &mut settings.members) {
@@ -251,6 +229,15 @@ fn net(args: &Start, settings: &Settings) -> Result<NetConfig, Failure> {
         Credentials::derive(&settings.group, settings.password.expose(), encryption.as_ref());
     let mut net = NetConfig::new(credentials);
     net.bind = args.bind.unwrap_or(net.bind);
+    if settings.interfaces.enabled {
+        net.interfaces = filter(&settings.interfaces.patterns)?;
+        if net.bind.is_unspecified()
+            && let Some(address) = net::loopback_only(&net.interfaces)
+        {
+            info!(%address, "<interfaces> matches only loopback; other hosts cannot connect");
+            net.bind = address;
+        }
+    }
     net.port = args.port.unwrap_or(settings.port.first);
     net.port_auto_increment = args.port.is_none() && settings.port.auto_increment;
     net.port_count = settings.port.count;
@@ -258,9 +245,6 @@ fn net(args: &Start, settings: &Settings) -> Result<NetConfig, Failure> {
     net.outbound_ports = settings.outbound_ports.iter().map(|(low, high)| *low..=*high).collect();
     let public = settings.public_address.as_ref();
     net.public_address = public.map(|public| public_address(public, net.bind)).transpose()?;
-    if settings.interfaces.enabled {
-        net.interfaces = filter(&settings.interfaces.patterns)?;
-    }
     net.multicast = match &settings.multicast {
         Some(multicast) => Some(MulticastConfig {
             group: multicast.group,

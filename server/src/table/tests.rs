@@ -49,6 +49,8 @@ pub(super) fn view() -> StatusView {
         no_quorum: None,
         needed_by: vec![],
         refused: vec![],
+        discovery: vec![],
+        bootstrap_blocker: None,
         join_refused: None,
         split_with: vec![],
         clashes: vec![],

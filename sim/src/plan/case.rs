@@ -37,7 +37,7 @@ pub struct Case {
 pub type Chance = (&'static str, fn(&mut Plan));
 
 /// What happens by chance in a run, beside its schedule.
-pub const CHANCES: [Chance; 14] = [
+pub const CHANCES: [Chance; 15] = [
     ("loss", |plan| plan.network.loss_ppm = 0),
     ("doubles", |plan| plan.network.double_ppm = 0),
     ("reordering", |plan| plan.network.reorder_ppm = 0),
@@ -48,6 +48,7 @@ pub const CHANCES: [Chance; 14] = [
     ("late-addresses", |plan| {
         plan.hosts.iter_mut().for_each(|host| host.whereabouts = Whereabouts::Found);
     }),
+    ("provider-outages", |plan| plan.hosts.iter_mut().for_each(|host| host.provider_outage = None)),
     ("disk-hiccups", |plan| plan.disks.hiccup_ppm = 0),
     ("sudden-deaths", |plan| plan.disks.die_ppm = 0),
     ("clock-drift", |plan| plan.clocks.drift_ppm = 0),

@@ -52,6 +52,8 @@ pub struct HostPlan {
     pub multicast: bool,
     /// Its member list.
     pub seeds: Vec<SocketAddr>,
+    /// If set, `seeds` come from a provider that fails for this many nanoseconds after each start.
+    pub provider_outage: Option<u64>,
     /// Whether its node knows where it is reached.
     pub whereabouts: Whereabouts,
     /// What it authenticates with.
@@ -74,6 +76,7 @@ impl HostPlan {
             start_at: Some(0),
             multicast: true,
             seeds: Vec::new(),
+            provider_outage: None,
             whereabouts: Whereabouts::Found,
             credentials: Credentials { group: 0, password: 0, encryption: 0 },
             returns_after_leaving: true,
@@ -94,6 +97,9 @@ impl fmt::Display for HostPlan {
         write!(f, " group {group} password {password} encryption {encryption}")?;
         write!(f, " multicast {} seeds {:?}", self.multicast, self.seeds)?;
         write!(f, " whereabouts {:?}", self.whereabouts)?;
+        if let Some(outage) = self.provider_outage {
+            write!(f, " provider outage {} ms", outage / MS)?;
+        }
         match self.upgraded_at {
             0 => Ok(()),
             at => write!(f, " of an older release until {} ms", at / MS),
@@ -129,6 +135,17 @@ fn place(seed: u64, hosts: &mut [HostPlan]) {
             (true, false) => Whereabouts::Told,
             (false, false) => Whereabouts::Found,
         };
+    }
+}
+
+/// In some worlds, complete member lists come from a discovery provider that fails at first.
+fn provider_outages(seed: u64, hosts: &mut [HostPlan]) {
+    let mut dice = Dice::new(seed ^ 0xd15c, Stream::Plan);
+    if !dice.one_in(6) {
+        return;
+    }
+    for host in hosts.iter_mut().filter(|host| host.seeds.contains(&address(host.place))) {
+        host.provider_outage = Some(dice.below(6_000 * MS));
     }
 }
 
@@ -184,6 +201,7 @@ pub(super) fn draw(seed: u64, dice: &mut Dice) -> Vec<HostPlan> {
     names(dice, &mut hosts);
     spares(dice, &mut hosts);
     place(seed, &mut hosts);
+    provider_outages(seed, &mut hosts);
     hosts
 }
 

@@ -167,6 +167,8 @@ pub enum What {
     },
     /// A process learns where its host is reached.
     Located(RunRef),
+    /// The discovery provider of a process starts to answer.
+    ProviderRecovered(RunRef),
     /// An operator does what that process asked for when it found part of its log unreadable.
     Renew(RunRef),
     /// A process that was stopped goes on.

@@ -87,6 +87,8 @@ pub struct Host {
     pub leads_to: Vec<SocketAddr>,
     /// Nothing that is written becomes durable.
     pub disk_failed: bool,
+    /// The discovery provider has not answered since the process started.
+    pub provider_failing: bool,
     /// Added to each sync, in nanoseconds.
     pub disk_slow: u64,
     /// Syncs end in order: the last one ends then.
@@ -128,6 +130,7 @@ impl Host {
             ended: None,
             leads_to: Vec::new(),
             disk_failed: false,
+            provider_failing: false,
             disk_slow: 0,
             disk_busy: 0,
             links: Vec::new(),

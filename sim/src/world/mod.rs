@@ -301,6 +301,7 @@ impl World {
             }
             What::Start { host, run } => self.start_if(host, run),
             What::Located(by) => self.located(by),
+            What::ProviderRecovered(by) => self.provider_recovered(by),
             What::Renew(by) => self.take_the_place(by),
             What::Resume(by) => self.resume(by),
             What::Peace => self.make_peace(),

@@ -90,6 +90,10 @@ impl World {
             }
             Output::Packet { link, bytes } => self.send(host, link, bytes),
             Output::Reply { id, reply } => self.replied(host, id, &reply),
+            Output::Event(Event::State(State::Founding)) if self.hosts[host].provider_failing => {
+                let detail = format!("host {host} bootstraps while its discovery provider fails");
+                Err(Violation::new("bootstrap-without-discovery", detail))
+            }
             Output::Event(event) => {
                 self.event(host, event);
                 Ok(())

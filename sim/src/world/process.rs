@@ -3,6 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use quorate_core::configuration::Addresses;
+use quorate_core::node::{SeedSource, SeedSourceKind, SeedSourceState};
 use quorate_core::{
     Input, Limits, Node, NodeConfig, NodeId, Protocol, Recovered, StopReason, Window,
 };
@@ -20,6 +21,11 @@ use crate::view::{Kind, Told};
 
 /// How many backups of a disk are kept.
 pub(super) const COPIES_MAX: usize = 4;
+
+/// The seed sources of a host that uses one discovery provider.
+fn provider(state: SeedSourceState) -> Vec<SeedSource> {
+    vec![SeedSource { name: "simulated".to_owned(), kind: SeedSourceKind::Provider, state }]
+}
 
 impl World {
     /// A new directory for a host, with a new id.
@@ -97,7 +103,24 @@ impl World {
             let after = if self.peace.is_some() { after.min(500 * MS) } else { after };
             self.queue.push(self.now + after, What::Located(self.run_of(host)));
         }
+        if let Some(outage) = self.hosts[host].plan.provider_outage {
+            let outage = if self.peace.is_some() { outage.min(500 * MS) } else { outage };
+            self.hosts[host].provider_failing = true;
+            self.queue.push(self.now + outage, What::ProviderRecovered(self.run_of(host)));
+        }
         self.settle(host, false)
+    }
+
+    /// Delivers the first successful lookup of a process's discovery provider.
+    pub(super) fn provider_recovered(&mut self, by: RunRef) -> Verdict {
+        if !self.is_now(by) {
+            return Ok(());
+        }
+        let host = &mut self.hosts[by.host];
+        host.provider_failing = false;
+        let addrs: Vec<_> = host.plan.seeds.iter().chain(&host.leads_to).copied().collect();
+        let sources = provider(SeedSourceState::Ok { addresses: addrs.len() });
+        self.deliver(by.host, Input::Seeds { addrs, sources }, false)
     }
 
     /// The host of that process has its address by now.
@@ -121,7 +144,10 @@ impl World {
 
     fn node_config(&self, host: usize) -> NodeConfig {
         let held = &self.hosts[host];
-        let mut seeds = held.plan.seeds.clone();
+        let (mut seeds, seed_sources) = match held.plan.provider_outage {
+            Some(_) => (Vec::new(), provider(SeedSourceState::Failed { error: "outage".into() })),
+            None => (held.plan.seeds.clone(), Vec::new()),
+        };
         seeds.extend(held.leads_to.iter().copied());
         let believed = match held.plan.whereabouts {
             Whereabouts::Told | Whereabouts::Found => address(host),
@@ -137,6 +163,7 @@ impl World {
             addresses: self.addresses(host, believed),
             found_where_heard: held.plan.whereabouts != Whereabouts::Told,
             seeds,
+            seed_sources,
             multicast: held.plan.multicast,
             defaults: self.plan.defaults.clone(),
             timings: self.plan.timings.clone(),

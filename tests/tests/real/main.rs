@@ -15,6 +15,7 @@ mod databases;
 mod defaults;
 mod delta;
 mod deploying;
+mod discovery;
 mod disks;
 mod expecting;
 mod files;

@@ -20,6 +20,7 @@ mod readiness;
 mod releases;
 mod restore;
 mod returning;
+mod seeds;
 mod snapshot_reads;
 mod twin;
 mod world;

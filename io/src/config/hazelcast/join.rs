@@ -7,19 +7,18 @@ use std::time::Duration;
 use super::super::error::{Bounds, ConfigError};
 use super::super::members::{MEMBER_SYNTAX, Member, Members};
 use super::super::note::Notes;
-use super::super::secret::Secret;
+use super::super::provider::{ProviderConfig, ProviderOptions};
 use super::super::xml::Node;
 use super::read::{
     attribute_number, attributes, flag, ignored, patterns, port, repeated, text_number, unless_off,
 };
-use super::{Aws, Discovery, Hazelcast, Join, Multicast, TcpIp};
+use super::{Hazelcast, Join, Multicast, TcpIp};
 
 type Result<T> = std::result::Result<T, ConfigError>;
 
-/// What Hazelcast 3.12 has beyond those of 3.8.
-const CLOUDS: [&str; 3] = ["gcp", "azure", "eureka"];
-const USE_TCP_IP: &str = "use <multicast>, or list the nodes in <tcp-ip>";
-const USE_SERVICE_DNS: &str = "use <tcp-ip> with the headless service's DNS name as <member>: it may resolve to many addresses";
+/// Hazelcast's elements for cloud discovery, including the unsupported ones.
+const CLOUDS: [&str; 5] = ["aws", "kubernetes", "gcp", "azure", "eureka"];
+const SUPPORTED: &str = "use <multicast>, <tcp-ip>, <aws>, <kubernetes> or --discover dns:NAME";
 /// Up to a day.
 const TIMEOUT: std::ops::RangeInclusive<u32> = 1..=86_400;
 
@@ -29,17 +28,19 @@ pub(super) struct Reader {
     join: Join,
     /// The element that is enabled.
     enabled: Option<String>,
-    /// Whether there was a `<join>` at all.
-    any: bool,
+    /// Whether there is a `<multicast>` element, enabled or not.
+    has_multicast: bool,
+    /// Whether `<auto-detection>` is enabled; `None` without that element.
+    auto_detection: Option<bool>,
 }
 
 impl Reader {
     pub(super) fn read(&mut self, node: &Node<'_>, notes: &mut Notes) -> Result<()> {
-        self.any = true;
         attributes(node, &[], notes);
         for child in node.children() {
             match child.name() {
                 "multicast" => {
+                    self.has_multicast = true;
                     self.join.multicast = multicast(&child, notes)?;
                     self.only_one(&child, self.join.multicast.enabled)?;
                 }
@@ -47,25 +48,11 @@ impl Reader {
                     self.join.tcp_ip = tcp_ip(&child, notes)?;
                     self.only_one(&child, self.join.tcp_ip.enabled)?;
                 }
-                "aws" => {
-                    let (enabled, aws) = aws(&child, notes)?;
-                    self.join.aws = aws;
-                    self.not_built(&child, enabled, USE_TCP_IP)?;
-                }
-                "kubernetes" => {
-                    let enabled = flag(&child, "enabled")?.unwrap_or(false);
-                    self.not_built(&child, enabled, USE_SERVICE_DNS)?;
-                    let service_dns = text_of(&child, "service-dns");
-                    let name = child.name().to_owned();
-                    self.join.discovery.push(Discovery { name, service_dns });
-                    is_off(&child, notes);
+                "auto-detection" => {
+                    self.auto_detection = Some(flag(&child, "enabled")?.unwrap_or(false))
                 }
                 "discovery-strategies" => self.strategies(&child, notes)?,
-                name if CLOUDS.contains(&name) => {
-                    let enabled = flag(&child, "enabled")?.unwrap_or(false);
-                    self.not_built(&child, enabled, USE_TCP_IP)?;
-                    is_off(&child, notes);
-                }
+                name if CLOUDS.contains(&name) => self.provider(&child, name, notes)?,
                 _ => ignored(&child, notes),
             }
         }
@@ -78,11 +65,43 @@ impl Reader {
                 ignored(&child, notes);
                 continue;
             }
-            let enabled = flag(&child, "enabled")?.unwrap_or(false);
-            self.not_built(&child, enabled, USE_SERVICE_DNS)?;
-            let name = child.attribute("class").unwrap_or_default().to_owned();
-            self.join.discovery.push(Discovery { name, service_dns: service_dns(&child) });
-            is_off(&child, notes);
+            let class = child.attribute("class").unwrap_or_default();
+            self.provider(&child, class.rsplit('.').next().unwrap_or(class), notes)?;
+        }
+        Ok(())
+    }
+
+    /// Reads a cloud element or a `<discovery-strategy>`. `kind` is the element or class name.
+    fn provider(&mut self, node: &Node<'_>, kind: &str, notes: &mut Notes) -> Result<()> {
+        const TIMEOUT_ATTRIBUTE: &str = "connection-timeout-seconds";
+        if flag(node, "enabled")? != Some(true) {
+            notes.info(node.place(), "is ignored: it is not enabled");
+            return Ok(());
+        }
+        self.only_one(node, true)?;
+        let read = match kind {
+            "aws" | "AwsDiscoveryStrategy" => ProviderConfig::ec2,
+            "kubernetes" | "HazelcastKubernetesDiscoveryStrategy" => ProviderConfig::kubernetes,
+            _ => return Err(ConfigError::NotBuilt { place: node.place(), instead: SUPPORTED }),
+        };
+        attributes(node, &["enabled", "class", TIMEOUT_ATTRIBUTE], notes);
+        let mut options = ProviderOptions::default();
+        if let Some(timeout) = node.attribute(TIMEOUT_ATTRIBUTE) {
+            options.insert(TIMEOUT_ATTRIBUTE, timeout);
+        }
+        let (lists, elements): (Vec<_>, Vec<_>) =
+            node.children().partition(|child| child.name() == "properties");
+        let settings = elements.into_iter().chain(lists.iter().flat_map(Node::children));
+        let settings: Vec<_> = settings
+            .map(|child| (child.attribute("name").unwrap_or(child.name()), child))
+            .collect();
+        for (key, child) in &settings {
+            options.insert(key, child.text());
+        }
+        let invalid = |reason| ConfigError::Provider { place: node.place(), reason };
+        self.join.providers.push(read(&mut options).map_err(invalid)?);
+        for (key, child) in settings.iter().filter(|(key, _)| options.contains(key)) {
+            notes.warn(child.place(), format!("is ignored: {key} is not a supported setting"));
         }
         Ok(())
     }
@@ -101,43 +120,21 @@ impl Reader {
         }
     }
 
-    fn not_built(&mut self, node: &Node<'_>, enabled: bool, instead: &'static str) -> Result<()> {
-        self.only_one(node, enabled)?;
-        if enabled {
-            return Err(ConfigError::NotBuilt { place: node.place(), instead });
+    /// Without an enabled method multicast applies, as in Hazelcast, unless the file turns it off.
+    pub(super) fn finish(mut self, network: &Node<'_>, notes: &mut Notes) -> Join {
+        if self.enabled.is_some() {
+            return self.join;
         }
-        Ok(())
-    }
-
-    pub(super) fn finish(self, network: &Node<'_>, notes: &mut Notes) -> Join {
-        if self.enabled.is_none() {
-            nobody_is_looked_for(network, notes);
+        if !self.has_multicast {
+            self.join.multicast = Multicast::orientdb();
+        }
+        self.join.auto_detect = self.auto_detection == Some(true);
+        self.join.multicast.enabled = self.auto_detection.unwrap_or(!self.has_multicast);
+        if !self.join.multicast.enabled {
+            notes.warn(network.place(), "enables no discovery method in <join>");
         }
         self.join
     }
-}
-
-/// A file that enables no joiner describes a node on its own. Rarely what is meant.
-pub(super) fn nobody_is_looked_for(node: &Node<'_>, notes: &mut Notes) {
-    notes.warn(
-        node.place(),
-        "enables neither <multicast> nor <tcp-ip> in <join>: this node looks for no other",
-    );
-}
-
-fn is_off(node: &Node<'_>, notes: &mut Notes) {
-    notes.info(node.place(), "is ignored: it is not enabled");
-}
-
-fn text_of(node: &Node<'_>, name: &str) -> Option<String> {
-    node.children().find(|child| child.name() == name).map(|child| child.text().to_owned())
-}
-
-/// `<properties><property name="service-dns">`.
-fn service_dns(strategy: &Node<'_>) -> Option<String> {
-    let properties = strategy.children().find(|child| child.name() == "properties")?;
-    let found = properties.children().find(|child| child.attribute("name") == Some("service-dns"));
-    found.map(|child| child.text().to_owned())
 }
 
 fn seconds(number: u32) -> Duration {
@@ -265,30 +262,4 @@ pub(super) fn check_candidates(network: &Node<'_>, read: &Hazelcast) -> Result<(
         .unwrap_or_else(|| network.place());
     let allowed = format!("at most {}: narrow the ranges, or give each entry its port", error.max);
     Err(ConfigError::value(place, &format!("{} addresses and ports", error.count), allowed))
-}
-
-fn aws(node: &Node<'_>, notes: &mut Notes) -> Result<(bool, Aws)> {
-    attributes(node, &["enabled", "connection-timeout-seconds"], notes);
-    let enabled = flag(node, "enabled")?.unwrap_or(false);
-    let mut aws = Aws::default();
-    let limit = attribute_number(node, "connection-timeout-seconds", TIMEOUT, " of seconds");
-    if let Some(Some(limit)) = unless_off(enabled, limit, notes)? {
-        aws.connection_timeout = seconds(limit);
-    }
-    for child in node.children() {
-        let text = child.text().to_owned();
-        match child.name() {
-            "access-key" => aws.access_key = Some(Secret::new(text)),
-            "secret-key" => aws.secret_key = Some(Secret::new(text)),
-            "iam-role" => aws.iam_role = Some(text),
-            "region" => aws.region = text,
-            "host-header" => aws.host_header = text,
-            "security-group-name" => aws.security_group_name = Some(text),
-            "tag-key" => aws.tag_key = Some(text),
-            "tag-value" => aws.tag_value = Some(text),
-            "hz-port" => aws.hz_port = Some(text),
-            _ => ignored(&child, notes),
-        }
-    }
-    Ok((enabled, aws))
 }

@@ -1,4 +1,4 @@
-//! `hazelcast.xml` of Hazelcast 3.x, as OrientDB uses it.
+//! `hazelcast.xml` of Hazelcast 3.x, as OrientDB uses it, and of Hazelcast 4 and 5.
 
 mod join;
 mod properties;
@@ -14,6 +14,7 @@ use super::interfaces::{Interfaces, Patterns};
 use super::members::Member;
 use super::note::{Note, Notes};
 use super::ports::Port;
+use super::provider::ProviderConfig;
 use super::public::PublicAddress;
 use super::secret::Secret;
 use super::variables::Variables;
@@ -73,18 +74,17 @@ pub struct Network {
     pub encryption: SymmetricEncryption,
 }
 
-/// `<join>`. At most one of multicast and TCP/IP is enabled; none: the node is on its own.
+/// `<join>`. At most one method is enabled; none: the node is on its own.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Join {
     /// `<multicast>`.
     pub multicast: Multicast,
     /// `<tcp-ip>`.
     pub tcp_ip: TcpIp,
-    /// `<aws>`: never enabled, since that is an error.
-    pub aws: Aws,
-    /// `<kubernetes>` and the strategies of `<discovery-strategies>`: never enabled, since that is
-    /// an error.
-    pub discovery: Vec<Discovery>,
+    /// The enabled `<aws>`, `<kubernetes>` or `<discovery-strategy>` elements.
+    pub providers: Vec<ProviderConfig>,
+    /// `<auto-detection>` applies: a detected cloud provider replaces multicast.
+    pub auto_detect: bool,
 }
 
 /// `<multicast>`.
@@ -106,6 +106,13 @@ pub struct Multicast {
     pub timeout: Option<Duration>,
     /// `<trusted-interfaces>`: whose datagrams are heeded; empty: everyone's.
     pub trusted: Patterns,
+}
+
+impl Multicast {
+    /// The settings that OrientDB ships, used when no discovery method is configured.
+    fn orientdb() -> Self {
+        Self { enabled: true, group: Ipv4Addr::new(235, 1, 1, 1), port: 2434, ..Self::default() }
+    }
 }
 
 impl Default for Multicast {
@@ -146,57 +153,6 @@ impl Default for TcpIp {
     }
 }
 
-/// `<aws>`: Amazon's EC2, not built yet.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Aws {
-    /// `connection-timeout-seconds`: 5 s.
-    pub connection_timeout: Duration,
-    /// `<access-key>`.
-    pub access_key: Option<Secret>,
-    /// `<secret-key>`.
-    pub secret_key: Option<Secret>,
-    /// `<iam-role>`.
-    pub iam_role: Option<String>,
-    /// `<region>`: us-east-1.
-    pub region: String,
-    /// `<host-header>`: ec2.amazonaws.com.
-    pub host_header: String,
-    /// `<security-group-name>`.
-    pub security_group_name: Option<String>,
-    /// `<tag-key>`.
-    pub tag_key: Option<String>,
-    /// `<tag-value>`.
-    pub tag_value: Option<String>,
-    /// `<hz-port>`: the ports of the nodes there, as written.
-    pub hz_port: Option<String>,
-}
-
-impl Default for Aws {
-    fn default() -> Self {
-        Self {
-            connection_timeout: Duration::from_secs(5),
-            access_key: None,
-            secret_key: None,
-            iam_role: None,
-            region: "us-east-1".to_owned(),
-            host_header: "ec2.amazonaws.com".to_owned(),
-            security_group_name: None,
-            tag_key: None,
-            tag_value: None,
-            hz_port: None,
-        }
-    }
-}
-
-/// `<kubernetes>`, or a `<discovery-strategy>`: not built yet.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Discovery {
-    /// The class of a strategy; `kubernetes` for that element.
-    pub name: String,
-    /// `service-dns`: a name that resolves to the address of every pod.
-    pub service_dns: Option<String>,
-}
-
 /// `<symmetric-encryption>`. Every byte between nodes is always encrypted; this adds its
 /// passphrase, salt and count to the key that nodes must share.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -234,7 +190,7 @@ impl Default for Network {
             reuse_address: true,
             public_address: None,
             interfaces: Interfaces::default(),
-            join: Join::default(),
+            join: Join { multicast: Multicast::orientdb(), ..Join::default() },
             encryption: SymmetricEncryption::default(),
         }
     }

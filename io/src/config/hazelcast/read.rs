@@ -16,7 +16,8 @@ use super::{Group, Hazelcast, Network, SymmetricEncryption, join, properties};
 type Result<T> = std::result::Result<T, ConfigError>;
 
 /// Elements that may stand once in `<hazelcast>`, as in Hazelcast 3.6 to 3.12.
-const ONCE: [&str; 16] = [
+const ONCE: [&str; 17] = [
+    "cluster-name",
     "group",
     "network",
     "properties",
@@ -58,19 +59,24 @@ pub(super) fn hazelcast(root: &Node<'_>, notes: &mut Notes) -> Result<Hazelcast>
                 child.place(),
                 "is ignored: Quorate reads one file; copy what it imports into this one",
             ),
-            "cluster-name" => notes.warn(
-                child.place(),
-                "is ignored: it is an element of Hazelcast 4; write <group><name>",
-            ),
+            // Applied below, because <group> may follow it.
+            "cluster-name" => {}
             _ => ignored(&child, notes),
         }
     }
-    if !seen.contains_key("group") {
+    if let Some(node) = root.children().find(|child| child.name() == "cluster-name") {
+        let name = group_name(&node)?;
+        let mut groups = root.children().filter(|child| child.name() == "group");
+        if !groups.any(|group| group.children().any(|child| child.name() == "name")) {
+            read.group.name = name;
+        } else if name != read.group.name {
+            notes.warn(node.place(), "is ignored: <group><name> takes precedence; remove one");
+        }
+    } else if !seen.contains_key("group") {
         notes.info(root.place(), "has no <group>: group and password are orientdb");
     }
-    match root.children().find(|child| child.name() == "network") {
-        Some(network) => join::check_candidates(&network, &read)?,
-        None => join::nobody_is_looked_for(root, notes),
+    if let Some(network) = root.children().find(|child| child.name() == "network") {
+        join::check_candidates(&network, &read)?;
     }
     Ok(read)
 }
@@ -154,6 +160,14 @@ pub(super) fn attribute_number(
     number(text, &range).map(Some).ok_or_else(refused)
 }
 
+fn group_name(node: &Node<'_>) -> Result<String> {
+    let fits = (1..=255).contains(&node.text().len());
+    if !fits || node.text().chars().any(char::is_control) {
+        return Err(node.refused("a name of 1 to 255 bytes on one line"));
+    }
+    Ok(node.text().to_owned())
+}
+
 fn group(node: &Node<'_>, notes: &mut Notes) -> Result<Group> {
     let mut group = Group::default();
     let mut seen = BTreeSet::new();
@@ -161,13 +175,7 @@ fn group(node: &Node<'_>, notes: &mut Notes) -> Result<Group> {
     for child in node.children() {
         repeated(&child, &mut seen, notes);
         match child.name() {
-            "name" => {
-                let fits = (1..=255).contains(&child.text().len());
-                if !fits || child.text().chars().any(char::is_control) {
-                    return Err(child.refused("a name of 1 to 255 bytes on one line"));
-                }
-                child.text().clone_into(&mut group.name);
-            }
+            "name" => group.name = group_name(&child)?,
             "password" => {
                 if child.text().is_empty() {
                     notes.warn(child.place(), "is empty: anyone who knows the group name can join");

@@ -249,32 +249,6 @@ fn the_required_member_is_tried_first_and_once() {
 }
 
 #[tokio::test]
-async fn a_name_resolves_to_every_port_and_an_unknown_one_is_reported_not_fatal() {
-    let mut members = list(Port::default(), &["127.0.0.9:1", "localhost"]);
-    // A name that the resolver refuses by itself: no name server is asked.
-    let unknown = "no\0host".to_owned();
-    members.list.insert(0, Member::Host { name: unknown.clone(), port: None });
-    let resolved = members.resolve(|_| ()).await.expect("within the bound");
-    assert_eq!(resolved.addresses[0], socket("127.0.0.9:1"));
-    let rest = &resolved.addresses[1..];
-    assert!(rest.iter().all(|address| address.ip().is_loopback()), "{rest:?}");
-    for port in 2434..=2436 {
-        assert!(rest.iter().any(|address| address.port() == port), "{rest:?}");
-    }
-    let failed: Vec<_> = resolved.failed.iter().map(|(name, _)| name.as_str()).collect();
-    assert_eq!(failed, [unknown]);
-    assert_eq!(resolved.left_out, 0);
-}
-
-#[tokio::test]
-async fn names_resolve_only_to_addresses_of_the_listed_interfaces() {
-    let mut members = list(Port::default(), &["localhost", "127.0.0.9:1"]);
-    members.interfaces = Interfaces { enabled: true, patterns: patterns(&["10.0.0.*"]) };
-    let resolved = members.resolve(|_| ()).await.expect("within the bound");
-    assert_eq!(resolved.addresses, [socket("127.0.0.9:1")]);
-}
-
-#[tokio::test]
 async fn a_public_address_takes_the_listening_port_if_it_has_none() {
     let resolve = async |text: &str| {
         let public = PublicAddress::parse(text).expect("an address");

@@ -53,7 +53,7 @@ fn orientdb_22_default_file_loads_unchanged() {
 fn orientdb_3_default_file_loads_unchanged() {
     let (read, notes) = read(include_str!("../testdata/orientdb-3.x-hazelcast.xml"));
     assert!(read.network.join.multicast.enabled);
-    assert_eq!(read.network.join.discovery.len(), 1);
+    assert!(read.network.join.providers.is_empty());
     let off = "x.xml:17: hazelcast/network/join/kubernetes: is ignored: it is not enabled";
     assert!(shown(&notes).contains(&off.to_owned()), "{notes:#?}");
 }
@@ -64,11 +64,7 @@ fn every_block_of_the_manuals_in_one_file_loads_unchanged() {
     let join = &read.network.join;
     assert!(join.multicast.enabled && !join.tcp_ip.enabled);
     assert_eq!(join.tcp_ip.members, members(&["127.0.0.1"]));
-    assert_eq!(join.aws.region, "us-west-1");
-    assert_eq!(
-        join.discovery[0].service_dns.as_deref(),
-        Some("orientdb.default.svc.cluster.local")
-    );
+    assert!(join.providers.is_empty());
     assert_eq!(read.network.encryption, SymmetricEncryption::default());
     assert!(read.network.outbound_ports.is_empty());
     assert!(notes.iter().all(|note| note.level == Level::Info), "{notes:#?}");
@@ -106,20 +102,7 @@ fn every_row_is_read_with_a_namespace_prefix() {
         "[fe80::1]:7003",
     ];
     assert_eq!(tcp_ip.members, members(&listed));
-    let aws = &network.join.aws;
-    let of = |text: &Option<String>| text.clone().unwrap_or_default();
-    assert_eq!(aws.connection_timeout, Duration::from_secs(13));
-    assert_eq!(aws.access_key.as_ref().map(|key| key.expose()), Some("AKIA"));
-    assert_eq!(aws.secret_key.as_ref().map(|key| key.expose()), Some("hush"));
-    assert_eq!(of(&aws.iam_role), "role");
-    assert_eq!(
-        (aws.region.as_str(), aws.host_header.as_str()),
-        ("eu-central-1", "ec2.example.org")
-    );
-    assert_eq!(of(&aws.security_group_name), "sg");
-    assert_eq!((of(&aws.tag_key), of(&aws.tag_value)), ("k".to_owned(), "v".to_owned()));
-    assert_eq!(of(&aws.hz_port), "7000-7005");
-    assert_eq!(network.join.discovery[0].service_dns.as_deref(), Some("pods.example.org"));
+    assert!(network.join.providers.is_empty());
     let encryption = &network.encryption;
     assert!(encryption.enabled);
     assert_eq!((encryption.algorithm.as_str(), encryption.salt.as_str()), ("Blowfish", "sea"));
@@ -144,7 +127,7 @@ fn every_row_is_read_with_a_namespace_prefix() {
 }
 
 #[test]
-fn an_empty_file_has_every_default_and_says_that_nobody_is_looked_for() {
+fn an_empty_file_has_every_default_and_uses_multicast() {
     let (read, notes) = read("<hazelcast/>");
     assert_eq!(read.group.name, "orientdb");
     assert_eq!(read.network.port, Port { first: 2434, auto_increment: true, count: 100 });
@@ -153,20 +136,17 @@ fn an_empty_file_has_every_default_and_says_that_nobody_is_looked_for() {
     assert_eq!(read.network.public_address, None);
     assert!(!read.network.interfaces.enabled);
     let multicast = Multicast::default();
-    assert_eq!(read.network.join.multicast, multicast);
+    let group = Ipv4Addr::new(235, 1, 1, 1);
+    let expected = Multicast { enabled: true, group, port: 2434, ..multicast.clone() };
+    assert_eq!(read.network.join.multicast, expected);
     assert_eq!((multicast.group, multicast.port), (Ipv4Addr::new(224, 2, 2, 3), 54327));
     assert_eq!((multicast.time_to_live, multicast.loopback), (32, false));
     let tcp_ip = TcpIp::default();
     assert_eq!(read.network.join.tcp_ip, tcp_ip);
     assert_eq!(tcp_ip.connection_timeout, Duration::from_secs(5));
-    let aws = &read.network.join.aws;
-    assert_eq!((aws.region.as_str(), aws.host_header.as_str()), ("us-east-1", "ec2.amazonaws.com"));
-    assert_eq!(aws.connection_timeout, Duration::from_secs(5));
     let encryption = &read.network.encryption;
     assert_eq!((encryption.enabled, encryption.iteration_count), (false, 19));
-    let warnings: Vec<_> = notes.iter().filter(|note| note.level == Level::Warning).collect();
-    assert_eq!(warnings.len(), 1);
-    assert!(warnings[0].message.contains("looks for no other"));
+    assert!(notes.iter().all(|note| note.level == Level::Info), "{notes:#?}");
 }
 
 #[test]
@@ -321,9 +301,15 @@ fn another_encoding_is_refused_only_if_it_matters() {
 }
 
 #[test]
-fn an_element_of_hazelcast_4_that_renames_the_cluster_is_a_warning() {
-    let (read, notes) = read("<hazelcast><cluster-name>shop</cluster-name></hazelcast>");
-    assert_eq!(read.group.name, "orientdb");
+fn cluster_name_sets_the_group_unless_the_group_has_a_name() {
+    let with = |group: &str| {
+        read(&format!("<hazelcast><cluster-name>shop</cluster-name>{group}</hazelcast>"))
+    };
+    assert_eq!(with("").0.group.name, "shop");
+    let group = with("<group><password>p</password></group>").0.group;
+    assert_eq!((group.name.as_str(), group.password.expose()), ("shop", "p"));
+    let (read, notes) = with("<group><name>old</name></group>");
+    assert_eq!(read.group.name, "old");
     assert_eq!(
         (notes[0].level, notes[0].place.path.as_str()),
         (Level::Warning, "hazelcast/cluster-name")

@@ -3,6 +3,7 @@
 mod addresses;
 mod database;
 mod hazelcast;
+mod providers;
 mod settings;
 
 use proptest::prelude::*;
@@ -62,10 +63,10 @@ broken! {
         "duplicate-group.xml:4: hazelcast/group: stands here again, after line 2; keep one of the two";
     two_enabled_joiners_are_an_error: "two-joiners.xml" =>
         "two-joiners.xml:5: hazelcast/network/join/tcp-ip: <multicast> and <tcp-ip> are both enabled, but only one may be; set enabled=\"false\" on the other";
-    enabled_aws_is_an_error_that_says_what_to_use: "aws-enabled.xml" =>
-        "aws-enabled.xml:5: hazelcast/network/join/aws: is enabled, but Quorate cannot find nodes this way yet; use <multicast>, or list the nodes in <tcp-ip>";
-    enabled_kubernetes_is_an_error_that_says_what_to_use: "kubernetes-enabled.xml" =>
-        "kubernetes-enabled.xml:3: hazelcast/network/join/discovery-strategies/discovery-strategy: is enabled, but Quorate cannot find nodes this way yet; use <tcp-ip> with the headless service's DNS name as <member>: it may resolve to many addresses";
+    a_zone_given_as_region_is_an_error: "aws-zone.xml" =>
+        "aws-zone.xml:5: hazelcast/network/join/aws: \"eu-west-1a\" is an availability zone, not a region; use \"eu-west-1\"";
+    an_unknown_discovery_strategy_is_an_error: "unknown-strategy.xml" =>
+        "unknown-strategy.xml:3: hazelcast/network/join/discovery-strategies/discovery-strategy: is enabled, but Quorate cannot find nodes this way yet; use <multicast>, <tcp-ip>, <aws>, <kubernetes> or --discover dns:NAME";
     a_port_that_is_no_number_is_an_error: "port.xml" =>
         "port.xml:5: hazelcast/network/port: \"24x4\" is not allowed; allowed is a port from 1 to 65535";
     a_port_count_of_zero_is_an_error: "port-count.xml" =>

@@ -5,6 +5,7 @@
       <aws enabled="true">
         <access-key>AKIA</access-key>
         <secret-key>hush</secret-key>
+        <region>eu-west-1a</region>
       </aws>
     </join>
   </network>

@@ -1,0 +1,81 @@
+//! The state of the seed sources decides whether a new node may bootstrap.
+
+use super::lifecycle::SECOND;
+use super::world::World;
+use crate::configuration::Defaults;
+use crate::node::{SeedSource, SeedSourceKind, SeedSourceState};
+use crate::{Input, State};
+
+const OK: SeedSourceState = SeedSourceState::Ok { addresses: 1 };
+
+fn failed() -> SeedSourceState {
+    SeedSourceState::Failed { error: "unreachable".to_owned() }
+}
+
+/// Two running nodes without multicast whose only source has not answered yet.
+fn two_nodes(kind: SeedSourceKind) -> World {
+    let mut world = World::new();
+    for number in 0..2 {
+        world.add(&format!("n{number}"), Defaults::default());
+        let config = &mut world.machines[number].config;
+        config.multicast = false;
+        config.seed_sources =
+            vec![SeedSource { name: "test".to_owned(), kind, state: SeedSourceState::Pending }];
+        world.start(number);
+    }
+    world
+}
+
+fn report(world: &mut World, number: usize, state: SeedSourceState, seeds: &[usize]) {
+    let addrs = seeds.iter().map(|seed| world.machines[*seed].config.addresses.node).collect();
+    let mut sources = world.machines[number].config.seed_sources.clone();
+    sources[0].state = state;
+    world.input(number, Input::Seeds { addrs, sources });
+}
+
+fn bootstraps(world: &mut World, number: usize) -> bool {
+    world.until(SECOND * 20, |world| world.node(number).state() != State::Discovering)
+}
+
+#[test]
+fn a_pending_or_failed_provider_prevents_bootstrap() {
+    let mut world = two_nodes(SeedSourceKind::Provider);
+    assert!(!bootstraps(&mut world, 0));
+    report(&mut world, 0, failed(), &[0, 1]);
+    assert!(!bootstraps(&mut world, 0));
+    report(&mut world, 0, OK, &[0, 1]);
+    assert!(world.until(SECOND * 10, |world| world.agree(&[0, 1])), "{world:?}");
+}
+
+#[test]
+fn after_a_long_outage_the_node_joins_instead_of_bootstrapping() {
+    let mut world = two_nodes(SeedSourceKind::Provider);
+    report(&mut world, 0, OK, &[0]);
+    report(&mut world, 1, failed(), &[]);
+    assert!(!bootstraps(&mut world, 1));
+    let (cluster, id) = (world.node(0).cluster(), world.id(1));
+    report(&mut world, 1, OK, &[0, 1]);
+    assert!(world.until(SECOND * 10, |world| world.node(1).cluster().is_some()));
+    assert_eq!((world.node(1).cluster(), world.id(1)), (cluster, id));
+}
+
+#[test]
+fn an_unresolved_list_entry_prevents_bootstrap_only_while_the_node_is_alone() {
+    for kind in [SeedSourceKind::MemberList, SeedSourceKind::Join] {
+        let mut world = two_nodes(kind);
+        report(&mut world, 0, failed(), &[0]);
+        assert!(!bootstraps(&mut world, 0));
+        report(&mut world, 0, failed(), &[0, 1]);
+        assert!(bootstraps(&mut world, 0));
+    }
+}
+
+#[test]
+fn an_unlisted_node_bootstraps_alone_only_with_a_member_list() {
+    for kind in [SeedSourceKind::MemberList, SeedSourceKind::Join, SeedSourceKind::Provider] {
+        let mut world = two_nodes(kind);
+        world.kill(1);
+        report(&mut world, 0, OK, &[1]);
+        assert_eq!(bootstraps(&mut world, 0), kind == SeedSourceKind::MemberList, "{kind:?}");
+    }
+}

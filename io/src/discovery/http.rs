@@ -1,0 +1,50 @@
+//! The blocking HTTP client of the EC2 and Kubernetes providers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use ureq::http::{Request, Response};
+use ureq::tls::{RootCerts, TlsConfig};
+use ureq::{Agent, AsSendBody};
+
+/// The default time limit for connecting, and for the response.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_BYTES_MAX: u64 = 64 << 20;
+
+/// Follows no redirects and uses no proxy, so credentials go only to the configured server.
+#[derive(Clone, Debug)]
+pub(super) struct HttpClient(Agent);
+
+impl HttpClient {
+    pub(super) fn new(roots: RootCerts, connect_timeout: Duration, read_timeout: Duration) -> Self {
+        let tls = TlsConfig::builder()
+            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .root_certs(roots);
+        let config = Agent::config_builder()
+            .tls_config(tls.build())
+            .timeout_connect(Some(connect_timeout))
+            .timeout_global(Some(connect_timeout + read_timeout))
+            .http_status_as_error(false)
+            .max_redirects(0)
+            // A connection that the server closes between two polls would look like an outage.
+            .max_idle_connections(0)
+            .proxy(None);
+        Self(config.build().new_agent())
+    }
+
+    /// Sends the request and reads the whole response, regardless of its status.
+    pub(super) fn send(
+        &self,
+        request: Request<impl AsSendBody>,
+    ) -> Result<Response<Vec<u8>>, ureq::Error> {
+        let (head, mut body) = self.0.run(request)?.into_parts();
+        let body = body.with_config().limit(RESPONSE_BYTES_MAX).read_to_vec()?;
+        Ok(Response::from_parts(head, body))
+    }
+}
+
+/// Turns a bare host into an HTTPS URL.
+pub(super) fn base_url(host_or_url: &str) -> String {
+    let scheme = if host_or_url.contains("://") { "" } else { "https://" };
+    format!("{scheme}{}", host_or_url.trim_end_matches('/'))
+}

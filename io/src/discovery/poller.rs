@@ -1,0 +1,103 @@
+//! Polls every source independently and merges the results.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_core::node::{SeedSource, SeedSourceState};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::{JoinSet, spawn_blocking};
+use tracing::{info, warn};
+
+use super::{Lookup, Provider, Sources};
+use crate::config::Bounds;
+
+/// The interval after a changed result, because changes come in bursts. It then doubles.
+const INTERVAL_MIN: Duration = Duration::from_millis(500);
+/// The interval while the result stays the same.
+const INTERVAL_MAX: Duration = Duration::from_secs(10);
+/// Each lookup occupies a thread.
+const CONCURRENT_LOOKUPS: usize = 16;
+
+/// All known seed addresses and the state of their sources.
+#[derive(Debug)]
+pub(crate) struct SeedUpdate {
+    pub(crate) addrs: Vec<SocketAddr>,
+    pub(crate) sources: Vec<SeedSource>,
+}
+
+/// Sends an update whenever a source's result changes. Every update includes `fixed`, and a failing
+/// source keeps contributing the addresses of its last successful lookup.
+pub(crate) async fn poll(
+    sources: Sources,
+    fixed: Vec<SocketAddr>,
+    updates: mpsc::Sender<SeedUpdate>,
+) {
+    let mut states = sources.pending();
+    let mut known = vec![Vec::new(); states.len()];
+    let (sender, mut changes) = mpsc::channel(1);
+    let permits = Arc::new(Semaphore::new(CONCURRENT_LOOKUPS));
+    // Dropping the set stops the tasks.
+    let mut tasks = JoinSet::new();
+    for (index, (_, provider)) in sources.0.into_iter().enumerate() {
+        tasks.spawn(poll_source(index, provider, permits.clone(), sender.clone()));
+    }
+    drop(sender);
+    while let Some((index, result)) = changes.recv().await {
+        let source = &mut states[index];
+        match result {
+            Ok(addresses) => {
+                info!(source = source.name, addresses = addresses.len(), "discovery updated");
+                source.state = SeedSourceState::Ok { addresses: addresses.len() };
+                known[index] = addresses;
+            }
+            Err(error) => {
+                warn!(source = source.name, error, "discovery failed; retrying");
+                source.state = SeedSourceState::Failed { error };
+            }
+        }
+        let mut seen = BTreeSet::new();
+        let all = fixed.iter().chain(known.iter().flatten()).copied();
+        let mut addrs: Vec<_> = all.filter(|address| seen.insert(*address)).collect();
+        if addrs.len() > Bounds::CANDIDATES {
+            let (found, used) = (addrs.len(), Bounds::CANDIDATES);
+            warn!(found, used, "discovery returned too many addresses; narrow the filters");
+            addrs.truncate(used);
+        }
+        if updates.send(SeedUpdate { addrs, sources: states.clone() }).await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn poll_source(
+    index: usize,
+    provider: Arc<dyn Provider>,
+    permits: Arc<Semaphore>,
+    changes: mpsc::Sender<(usize, Lookup)>,
+) {
+    let mut previous = None;
+    let mut interval = INTERVAL_MIN;
+    loop {
+        let permit = permits.acquire().await;
+        let provider = provider.clone();
+        let result = spawn_blocking(move || provider.lookup()).await;
+        drop(permit);
+        let mut result = result.unwrap_or_else(|_| Err("internal error in the lookup".to_owned()));
+        if let Ok(addresses) = &mut result {
+            // Name servers rotate their records, which is not a change.
+            addresses.sort_unstable();
+            addresses.dedup();
+        }
+        if previous.as_ref() != Some(&result) {
+            interval = INTERVAL_MIN;
+            previous = Some(result.clone());
+            if changes.send((index, result)).await.is_err() {
+                return;
+            }
+        }
+        tokio::time::sleep(interval).await;
+        interval = (interval * 2).min(INTERVAL_MAX);
+    }
+}

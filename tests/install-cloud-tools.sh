@@ -1,0 +1,41 @@
+#!/usr/bin/env bash
+# Installs the servers that the discovery tests run against: moto (EC2), Kubernetes with etcd,
+# CoreDNS and Helm, Docker Compose and dnsmasq. Skips packages that are already installed.
+#
+# Needs python3 and micromamba. If dnsmasq is not installed, it also needs apt-get and root.
+# The tests look in the same directory: $QUORATE_CLOUD_TOOLS, or ~/.cache/quorate/cloud-tools.
+set -euo pipefail
+
+directory=${QUORATE_CLOUD_TOOLS:-$HOME/.cache/quorate/cloud-tools}
+# The `server` extra would add the dependencies of every AWS service; EC2 needs only Flask.
+python_packages=('moto[ec2]==5.2.7' 'flask==3.1.2' 'flask-cors==6.0.1')
+conda_packages=(kubernetes-server=1.34.3 kubernetes-client=1.34.3 kubernetes-helm=4.2.0
+    etcd=3.4.16 coredns=1.8.4 docker-compose=5.5.1)
+
+# is_installed ENVIRONMENT PACKAGE...
+is_installed() { [ "$(cat "$directory/$1/.installed" 2>/dev/null)" = "${*:2}" ]; }
+
+mkdir -p "$directory"
+
+if ! PATH=$PATH:/usr/sbin command -v dnsmasq >/dev/null; then
+    apt-get update -qq
+    DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends dnsmasq-base
+fi
+
+if ! is_installed python "${python_packages[@]}"; then
+    python3 -m venv --clear "$directory/python"
+    "$directory/python/bin/pip" install --quiet --no-compile --disable-pip-version-check \
+        "${python_packages[@]}"
+    echo "${python_packages[*]}" >"$directory/python/.installed"
+fi
+
+if ! is_installed conda "${conda_packages[@]}"; then
+    if ! command -v micromamba >/dev/null; then
+        echo "micromamba is required to install Kubernetes; see https://mamba.readthedocs.io" >&2
+        exit 1
+    fi
+    rm -rf "$directory/conda"
+    micromamba create --quiet --yes --prefix "$directory/conda" --channel conda-forge \
+        "${conda_packages[@]}"
+    echo "${conda_packages[*]}" >"$directory/conda/.installed"
+fi
