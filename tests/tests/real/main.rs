@@ -24,6 +24,7 @@ mod hrana;
 mod http;
 mod interrupted;
 mod leaving;
+mod lifecycle;
 mod local_failover;
 mod merging;
 mod owning;
