@@ -110,7 +110,7 @@ impl Executor {
             return self.savepoint(open, wish);
         }
         let before = self.here();
-        self.own(SAVEPOINT).map_err(|error| fault(&error))?;
+        open.memory.unlimited(|| self.own(SAVEPOINT)).map_err(|error| fault(&error))?;
         self.watch.begin_at(open.begun, open.limits.time_ms);
         self.statements.authorizer.guard(true);
         let mut seen = Seen::default();
@@ -121,7 +121,8 @@ impl Executor {
         self.watch.end();
         match result {
             Ok(rows) => {
-                self.own(RELEASE).map_err(|error| fault(&error))?;
+                // Releasing frees the statement journal, which was charged to the transaction.
+                open.memory.unlimited(|| self.own(RELEASE)).map_err(|error| fault(&error))?;
                 open.seen = open.seen.and(seen);
                 open.count += 1;
                 Ok(Ok(rows))
@@ -201,7 +202,7 @@ impl Executor {
     ) -> Result<(), Fault> {
         self.capture().back_to(before.mark);
         if self.schema_changed {
-            self.forget_schema();
+            memory.unlimited(|| self.forget_schema());
         }
         memory.unlimited(|| undo(self))?;
         if self.foreign_keys != before.foreign_keys {

@@ -131,7 +131,7 @@ impl Executor {
             Wish::Release(name) => {
                 let at = open.find(&name)?;
                 open.savepoints.truncate(at);
-                executor.nested("RELEASE", at).map_err(Stop::Fault)
+                open.memory.unlimited(|| executor.nested("RELEASE", at)).map_err(Stop::Fault)
             }
             Wish::Back(name) => {
                 let at = open.find(&name)?;
@@ -177,7 +177,7 @@ impl Executor {
             return Err(refusal(SqlErrorKind::TooLarge, message));
         }
         let before = self.here();
-        self.nested("SAVEPOINT", at)?;
+        open.memory.unlimited(|| self.nested("SAVEPOINT", at))?;
         open.savepoints.push(Savepoint { name, before });
         Ok(())
     }

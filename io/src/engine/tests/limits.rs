@@ -360,3 +360,28 @@ fn results_count_with_their_columns_and_as_they_are_sent() {
         "larger than 100000",
     );
 }
+
+#[test]
+fn transaction_memory_does_not_grow_with_the_number_of_statements() {
+    let insert = "INSERT INTO t VALUES(1)";
+    for (statements, rows) in [
+        (&[insert][..], 1000),
+        (&["SAVEPOINT s", insert, "RELEASE s"], 1000),
+        (&["SAVEPOINT s", insert, "ROLLBACK TO s", "RELEASE s"], 0),
+        (&[insert, "INSERT INTO t VALUES(2), (NULL)"], 1000),
+        (&[insert, "INSERT INTO ft VALUES('word')"], 1000),
+    ] {
+        let mut copies = Copies::new();
+        copies.run(&["CREATE TABLE t(a NOT NULL)", "CREATE VIRTUAL TABLE ft USING fts5(x)"]);
+        let limits = SqlLimits { memory_bytes: 1 << 20, time_ms: 600_000, ..copies.limits };
+        copies.owner.begin(&limits).unwrap();
+        for _ in 0..1000 {
+            if let Some(error) = copies.owner.step(&transaction(statements)).unwrap().error {
+                assert_kind(&error, SqlErrorKind::Constraint, "NOT NULL");
+            }
+        }
+        let effects = copies.owner.finish().unwrap().effects;
+        copies.enter(effects);
+        assert_eq!(query(&copies.follower, "SELECT count(*) FROM t"), [[int(rows)]]);
+    }
+}
