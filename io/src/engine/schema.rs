@@ -38,9 +38,9 @@ impl Executor {
                 executor.flush_virtual_tables()?;
             }
             // What it does to rows, the receiver's own run of it does too. But dropping a table may
-            // change rows of other tables, through foreign keys, which the receiver does not follow.
+            // change rows of other tables, through foreign keys, which is refused.
             let listen = match &info.dropped {
-                Some(table) => Listen::AllBut(executor.sql(|e| with_parts(&e.conn, table))?),
+                Some(table) => Listen::Dropping(executor.sql(|e| with_parts(&e.conn, table))?),
                 None => Listen::Nothing,
             };
             Ok((executor.schema_version()?, listen))

@@ -16,7 +16,7 @@ use rusqlite::{Connection, OptionalExtension as _};
 
 use super::effects::{self, Key};
 use super::ffi::preupdate::{Change, NoValue, RowChange};
-use super::tables::{Table, TableError};
+use super::tables::{Table, TableError, quoted};
 use super::watch::Watch;
 use row::{encoded, old_value, put_delete, put_insert, put_update};
 
@@ -29,8 +29,9 @@ pub(super) enum Listen {
     All,
     /// None: the receiver's own execution of the statement makes them.
     Nothing,
-    /// All but those of a table that is being dropped, and of the tables that are a part of it.
-    AllBut(Vec<String>),
+    /// These tables are being dropped: the one that the statement names, then its shadow tables.
+    /// Changes to them are ignored, and a change to any other user table fails the statement.
+    Dropping(Vec<String>),
 }
 
 /// A state to go back to.
@@ -251,7 +252,9 @@ impl Capture {
         }
         match &self.listen {
             Listen::Nothing => return,
-            Listen::AllBut(tables) if tables.iter().any(|t| t.eq_ignore_ascii_case(row.table)) => {
+            Listen::Dropping(tables)
+                if tables.iter().any(|t| t.eq_ignore_ascii_case(row.table)) =>
+            {
                 return;
             }
             _ if is_apart(row.table) => return,
@@ -259,7 +262,10 @@ impl Capture {
                 self.stray = Some(row.table.to_owned());
                 return;
             }
-            Listen::All | Listen::AllBut(_) => {}
+            Listen::Dropping(tables) if !row.table.starts_with("sqlite_") => {
+                self.trouble.get_or_insert_with(|| cascading_drop(&tables[0], row.table));
+            }
+            Listen::All | Listen::Dropping(_) => {}
         }
         if self.trouble.is_some() {
             return;
@@ -392,6 +398,17 @@ impl Capture {
 /// Tables whose content travels another way, or not at all.
 fn is_apart(table: &str) -> bool {
     table == "sqlite_sequence" || super::open::is_ours(table)
+}
+
+/// Migration tools rebuild a table by dropping it, and assume that foreign keys are off.
+fn cascading_drop(parent: &str, child: &str) -> Trouble {
+    Trouble::Table(format!(
+        "DROP TABLE {parent} would delete or update rows of table {child} through a foreign key \
+         action; the statement made no changes. To keep those rows, as when a migration rebuilds \
+         the table, first run: quorate sql DATABASE \"PRAGMA foreign_keys = OFF\" (or create the \
+         database with --foreign-keys off). To apply the action, first run: DELETE FROM {}",
+        quoted(parent)
+    ))
 }
 
 fn unreadable(table: &str, error: &rusqlite::Error) -> Trouble {

@@ -146,7 +146,7 @@ fn tables_of_statistics_that_are_not_there_are_not_made_elsewhere() {
 }
 
 #[test]
-fn what_dropping_a_virtual_table_does_to_other_tables_travels() {
+fn dropping_a_virtual_table_is_refused_while_it_would_cascade() {
     let mut copies = Copies::new();
     copies.run(&[
         "CREATE VIRTUAL TABLE ft USING fts5(a)",
@@ -156,7 +156,8 @@ fn what_dropping_a_virtual_table_does_to_other_tables_travels() {
         "CREATE TABLE ft_notes(a)",
         "INSERT INTO ft_notes VALUES(1)",
     ]);
-    copies.run(&["DROP TABLE ft"]);
+    assert_kind(&copies.refused(&["DROP TABLE ft"]), SqlErrorKind::Unsupported, "table child");
+    copies.run(&["DELETE FROM ft", "DROP TABLE ft"]);
     assert_eq!(query(&copies.follower, "SELECT count(*) FROM child"), [[int(0)]]);
     assert_eq!(query(&copies.follower, "SELECT count(*) FROM ft_notes"), [[int(1)]]);
     copies.finish();
@@ -337,4 +338,37 @@ fn a_table_that_nobody_could_write_beside_an_index_is_named() {
         "INSERT INTO own VALUES('two', 2)",
     ]);
     copies.finish();
+}
+
+#[test]
+fn drop_table_is_refused_only_if_it_would_change_another_table() {
+    for action in ["CASCADE", "SET NULL", "SET DEFAULT", "CASCADE DEFERRABLE INITIALLY DEFERRED"] {
+        let mut copies = Copies::new();
+        let parent = [
+            "CREATE TABLE a(id INTEGER PRIMARY KEY AUTOINCREMENT, up REFERENCES a ON DELETE CASCADE)",
+            "INSERT INTO a VALUES(1, NULL), (2, 1)",
+            "ANALYZE",
+        ];
+        copies.run(&parent);
+        let child = format!("CREATE TABLE b(a REFERENCES a ON DELETE {action})");
+        copies.run(&[&child, "INSERT INTO b VALUES(NULL)"]);
+        // Self-references, statistics and unaffected child rows do not count.
+        copies.run(&["DROP TABLE a"]);
+        copies.run(&parent);
+        copies.run(&["UPDATE b SET a = 2"]);
+        for first in ["SELECT 1", "PRAGMA defer_foreign_keys = ON"] {
+            let error = copies.refused(&[first, "DROP TABLE IF EXISTS main.A"]);
+            assert_kind(&error, SqlErrorKind::Unsupported, "rows of table b");
+        }
+
+        copies.owner.begin(&copies.limits).unwrap();
+        let refused = copies.owner.step(&transaction(&["DROP TABLE a"])).unwrap();
+        assert_kind(&refused.error.unwrap(), SqlErrorKind::Unsupported, "foreign_keys = OFF");
+        let remedy = transaction(&["PRAGMA foreign_keys = OFF", "DROP TABLE a"]);
+        assert_eq!(copies.owner.step(&remedy).unwrap().error, None);
+        let effects = copies.owner.finish().unwrap().effects;
+        copies.enter(effects);
+        assert_eq!(query(&copies.follower, "SELECT a FROM b"), [[int(2)]]);
+        copies.finish();
+    }
 }

@@ -254,7 +254,7 @@ fn foreign_keys_stay_switched_after_a_restart() {
 }
 
 #[test]
-fn dropping_a_parent_travels_with_what_it_does_to_its_children() {
+fn emptying_and_dropping_a_parent_replicates_the_changes_to_its_children() {
     let mut copies = table();
     copies.run(&[
         "CREATE TABLE c(id INTEGER PRIMARY KEY, t REFERENCES t ON DELETE CASCADE)",
@@ -265,7 +265,7 @@ fn dropping_a_parent_travels_with_what_it_does_to_its_children() {
         "INSERT INTO c VALUES(1, 1), (2, 2)",
         "INSERT INTO n VALUES(1), (2)",
     ]);
-    copies.run(&["DROP TABLE t"]);
+    copies.run(&["DELETE FROM t", "DROP TABLE t"]);
     copies.finish();
 }
 
