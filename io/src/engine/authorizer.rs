@@ -102,6 +102,8 @@ pub(super) struct Info {
     pub(super) created: Option<String>,
     /// It drops this table, which may be a virtual one.
     pub(super) dropped: Option<String>,
+    /// The table that an `ALTER TABLE` names.
+    pub(super) altered: Option<String>,
     /// It rebuilds indexes.
     pub(super) reindexes: bool,
     /// It fills the tables of statistics.
@@ -303,7 +305,10 @@ fn schema_change(
             }
             not_own(table_name)
         }
-        A::AlterTable { table_name, .. } => not_own(table_name),
+        A::AlterTable { table_name, .. } => {
+            info.altered.get_or_insert_with(|| table_name.to_owned());
+            not_own(table_name)
+        }
         A::CreateIndex { index_name: name, table_name }
         | A::DropIndex { index_name: name, table_name }
         | A::CreateTrigger { trigger_name: name, table_name }

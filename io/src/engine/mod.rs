@@ -18,6 +18,7 @@
 //!
 //! - **Schema changes** travel as SQL, in their place among the rows, and are run again. A new
 //!   table travels as the schema holds it, and with its rows if it was made `AS SELECT`.
+//!   An `ALTER TABLE` that changes only schema text travels as the resulting text.
 //! - **`sqlite_sequence`** is read before and after a transaction; what differs travels.
 //! - **ANALYZE** depends on the form of the file: the tables that it fills travel.
 //! - **Virtual tables** (`fts5`, `rtree`) keep their content in ordinary tables, whose rows travel. Where
@@ -56,6 +57,7 @@ mod adopt;
 mod apply;
 mod authorizer;
 mod capture;
+mod catalog;
 mod counters;
 mod describe;
 mod effects;

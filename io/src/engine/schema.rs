@@ -9,6 +9,7 @@ use rusqlite::{Connection, OptionalExtension as _, Row};
 
 use super::authorizer::{Info, OWN_PREFIX, is_own};
 use super::capture::Listen;
+use super::catalog::Catalog;
 use super::effects;
 use super::errors::{Stop, refusal};
 use super::execute::Seen;
@@ -45,6 +46,7 @@ impl Executor {
             };
             Ok((executor.schema_version()?, listen))
         })?;
+        let catalog = self.unguarded(|executor| executor.catalog(info))?;
         self.listen(listen);
         let rows = {
             let (mut prepared, _) = self.statements.prepare(&self.conn, &statement.sql, limits)?;
@@ -66,14 +68,21 @@ impl Executor {
             self.statements.forget(&self.conn);
             self.capture().forget_tables();
         }
-        self.unguarded(|executor| executor.note_schema(statement, info, changed))?;
+        self.unguarded(|executor| executor.note_schema(statement, info, catalog, changed))?;
         Ok(rows)
+    }
+
+    /// The current schema, if the statement is an `ALTER TABLE`.
+    fn catalog(&mut self, info: &Info) -> Result<Option<Catalog>, Stop> {
+        let table = info.altered.as_deref();
+        self.sql(|executor| table.map(|table| Catalog::read(&executor.conn, table)).transpose())
     }
 
     fn note_schema(
         &mut self,
         statement: &Statement,
         info: &Info,
+        before: Option<Catalog>,
         changed: bool,
     ) -> Result<(), Stop> {
         if info.analyzes {
@@ -86,7 +95,11 @@ impl Executor {
         } else if changed {
             match &info.created {
                 Some(table) => self.note_created(table)?,
-                None => self.capture().script(sql),
+                None => {
+                    let catalogs = before.zip(self.catalog(info)?);
+                    let edit = catalogs.and_then(|(before, after)| before.script_to(&after));
+                    self.capture().script(edit.as_deref().unwrap_or(sql));
+                }
             }
             self.check_names()?;
             self.sql(Self::look_for_virtual_tables)?;

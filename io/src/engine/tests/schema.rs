@@ -372,3 +372,29 @@ fn drop_table_is_refused_only_if_it_would_change_another_table() {
         copies.finish();
     }
 }
+
+#[test]
+fn followers_do_not_validate_rows_when_a_constraint_is_added() {
+    for alter in [
+        "ADD CHECK (a IS NOT NULL)",
+        "ADD CONSTRAINT \"it's\" CHECK (a IS NOT NULL)",
+        "ALTER COLUMN a SET NOT NULL",
+        "ADD COLUMN b CHECK (a IS NOT NULL)",
+        "ADD COLUMN b AS (a) NOT NULL",
+        "ADD COLUMN b NOT NULL",
+    ] {
+        let mut copies = Copies::new();
+        copies.run(&["CREATE TABLE t(a)"]);
+        // Only the follower has this row, so any scan there would reject the constraint.
+        let observer = rusqlite::Connection::open(copies.follower.path()).unwrap();
+        let violation = "INSERT INTO t(a) VALUES(NULL)";
+        observer.execute(violation, []).unwrap();
+        copies.outcome(&[&format!("ALTER TABLE t {alter}")]).unwrap();
+        // Connections that were already open enforce the constraint.
+        observer.execute(violation, []).expect_err(alter);
+        observer.execute("DELETE FROM t", []).unwrap();
+        copies.swap();
+        assert_eq!(copies.refused(&[violation]).kind, SqlErrorKind::Constraint, "{alter}");
+        copies.finish();
+    }
+}
