@@ -8,12 +8,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate_core::engine::{Effect, Fault, Note};
+use quorate_core::engine::{Effect, Fault, Note, SqlErrorKind};
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, Error};
 
+use super::catalog::RELOAD;
 use super::effects::{self, Decoder, Key, Segment, Statistics, Unreadable};
-use super::errors::{apply_fault, fault};
+use super::errors::{Stop, apply_fault, fault, refusal, stop};
 use super::open::{BEGIN_WRITING, COMMIT, Meta, ROLLBACK, run, write_meta, write_notes};
 use super::schema::STATISTICS;
 use super::sequences;
@@ -24,6 +25,30 @@ use super::watch::STEPS;
 pub(super) struct Applier {
     pub(super) conn: Connection,
     tables: HashMap<Box<str>, Arc<Target>>,
+}
+
+/// How the checksums of STORED generated values are handled while one entry is applied.
+enum StoredChecksums {
+    /// The entry has none: it needs none, or an earlier release wrote it.
+    Absent,
+    /// The owner's checksums that have not been compared yet.
+    Expected(std::vec::IntoIter<u32>),
+    /// This copy is the owner and collects them.
+    Recorded(Vec<u32>),
+}
+
+impl StoredChecksums {
+    /// Takes the next row's checksum. Returns false if it differs from the owner's.
+    fn accept(&mut self, checksum: u32) -> bool {
+        match self {
+            Self::Absent => true,
+            Self::Expected(expected) => expected.next() == Some(checksum),
+            Self::Recorded(recorded) => {
+                recorded.push(checksum);
+                true
+            }
+        }
+    }
 }
 
 /// A table to change, with the statements for it.
@@ -108,14 +133,59 @@ impl Applier {
         let result = entries
             .iter()
             .try_for_each(|entry| self.entry(entry, meta, &mut applied))
-            .and_then(|()| write_meta(&self.conn, meta).map_err(|error| fault(&error)))
-            .and_then(|()| write_notes(&self.conn, notes).map_err(|error| fault(&error)))
-            .and_then(|()| run(&self.conn, COMMIT).map_err(|error| fault(&error)));
+            .and_then(|()| self.commit(meta, notes));
         if result.is_err() && !self.conn.is_autocommit() {
             // Nothing to add to the first failure: dropping the connection undoes it as well.
             let _ = run(&self.conn, ROLLBACK);
         }
         result.map(|()| applied)
+    }
+
+    /// Applies the owner's own effects and adds the checksums of stored values to them. The
+    /// transaction stays open, even after an error, until [`Self::commit`] or [`Self::rollback`].
+    pub(super) fn stage(
+        &mut self,
+        effects: &mut Vec<u8>,
+        meta: &mut Meta,
+    ) -> Result<Applied, Stop> {
+        run(&self.conn, BEGIN_WRITING).map_err(|error| fault(&error))?;
+        let (mut applied, mut stored) = (Applied::default(), StoredChecksums::Recorded(Vec::new()));
+        // Generated values may differ from the ones that the executor checked.
+        self.ignore_checks(false)?;
+        let result = self.segments(effects, meta, &mut applied, &mut stored);
+        self.ignore_checks(true)?;
+        result.map_err(|failure| match failure {
+            Failure::Sql(error) => stop(&error),
+            Failure::Conflict(reason) => refusal(SqlErrorKind::Engine, reason),
+            Failure::Unreadable(Unreadable(reason)) => refusal(SqlErrorKind::Engine, reason),
+        })?;
+        if let StoredChecksums::Recorded(checksums) = stored {
+            effects::prepend_stored_checksums(effects, &checksums);
+        }
+        Ok(applied)
+    }
+
+    fn ignore_checks(&self, ignore: bool) -> Result<(), Fault> {
+        self.conn
+            .pragma_update(None, "ignore_check_constraints", ignore)
+            .map_err(|error| fault(&error))
+    }
+
+    /// Commits the open transaction together with `meta` and `notes`.
+    pub(super) fn commit(&self, meta: &Meta, notes: &[Note]) -> Result<(), Fault> {
+        write_meta(&self.conn, meta)
+            .and_then(|()| write_notes(&self.conn, notes))
+            .and_then(|()| run(&self.conn, COMMIT))
+            .map_err(|error| fault(&error))
+    }
+
+    /// Rolls back the open transaction, if any, and forgets its schema changes.
+    pub(super) fn rollback(&mut self) -> Result<(), Fault> {
+        if !self.conn.is_autocommit() {
+            run(&self.conn, ROLLBACK).map_err(|error| fault(&error))?;
+        }
+        self.forget_schema();
+        self.conn.execute_batch(RELOAD).map_err(|error| fault(&error))
     }
 
     fn entry(
@@ -126,7 +196,8 @@ impl Applier {
     ) -> Result<(), Fault> {
         let at = entry.at;
         if !entry.effects.is_empty() {
-            self.segments(&entry.effects, meta, applied).map_err(|failure| match failure {
+            let result = self.segments(&entry.effects, meta, applied, &mut StoredChecksums::Absent);
+            result.map_err(|failure| match failure {
                 Failure::Conflict(reason) => Fault::Conflict { at, reason },
                 Failure::Unreadable(Unreadable(reason)) => {
                     Fault::Unreadable { at, reason: reason.into() }
@@ -143,6 +214,7 @@ impl Applier {
         bytes: &[u8],
         meta: &mut Meta,
         applied: &mut Applied,
+        stored: &mut StoredChecksums,
     ) -> Result<(), Failure> {
         let mut decoder = Decoder::new(bytes)?;
         let mut targets: Vec<Arc<Target>> = Vec::new();
@@ -155,11 +227,13 @@ impl Applier {
                     self.insert(target(&targets, table)?, rowid, &values)?;
                 }
                 Segment::Delete { table, key, check } => {
-                    self.delete(target(&targets, table)?, &key, check)?;
+                    let target = target(&targets, table)?;
+                    self.compare(target, &key, check, stored)?;
+                    self.delete(target, &key)?;
                 }
                 Segment::Update { table, key, check, rowid, values } => {
                     let target = target(&targets, table)?;
-                    self.compare(target, &key, check)?;
+                    self.compare(target, &key, check, stored)?;
                     self.update(target, &key, rowid, &values)?;
                 }
                 Segment::Script(sql) => {
@@ -170,6 +244,9 @@ impl Applier {
                 }
                 Segment::Sequences { all, names } => {
                     sequences::apply(&self.conn, all, &names)?;
+                }
+                Segment::StoredChecksums(checksums) => {
+                    *stored = StoredChecksums::Expected(checksums.into_iter());
                 }
                 Segment::ForeignKeys(on) => meta.foreign_keys = on,
                 Segment::Statistics(tables) => {
@@ -227,8 +304,7 @@ impl Applier {
         Ok(())
     }
 
-    fn delete(&self, target: &Target, key: &Key<'_>, check: u32) -> Result<(), Failure> {
-        self.compare(target, key, check)?;
+    fn delete(&self, target: &Target, key: &Key<'_>) -> Result<(), Failure> {
         let mut statement = self.conn.prepare_cached(&target.delete)?;
         bind_key(&mut statement, 1, key)?;
         one_row(statement.raw_execute()?, target, key)
@@ -256,17 +332,30 @@ impl Applier {
     }
 
     /// Whether the row is the one that the executor had.
-    fn compare(&self, target: &Target, key: &Key<'_>, check: u32) -> Result<(), Failure> {
+    fn compare(
+        &self,
+        target: &Target,
+        key: &Key<'_>,
+        check: u32,
+        stored: &mut StoredChecksums,
+    ) -> Result<(), Failure> {
         let mut statement = self.conn.prepare_cached(&target.select)?;
         bind_key(&mut statement, 1, key)?;
         let mut rows = statement.raw_query();
         let Some(row) = rows.next()? else { return Err(missing(target, key)) };
         let first = usize::from(target.table.rowid.is_some());
         let mut bytes = Vec::with_capacity(64);
-        for place in 0..target.table.columns.len() {
-            effects::put_check_value(&mut bytes, row.get_ref(first + place)?);
-        }
-        if crc32c::crc32c(&bytes) == check {
+        let mut checksum = |first: usize, count: usize| -> rusqlite::Result<u32> {
+            bytes.clear();
+            for place in first..first + count {
+                effects::put_check_value(&mut bytes, row.get_ref(place)?);
+            }
+            Ok(crc32c::crc32c(&bytes))
+        };
+        let (carried, generated) = (target.table.columns.len(), target.table.stored.len());
+        if checksum(first, carried)? == check
+            && (generated == 0 || stored.accept(checksum(first + carried, generated)?))
+        {
             Ok(())
         } else {
             Err(Failure::Conflict(format!(

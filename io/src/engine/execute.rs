@@ -32,7 +32,7 @@ enum End {
     /// With an answer; the batch goes on.
     Answer(Outcome),
     /// It is left for another batch: its effects do not fit behind those before it, or a full-text index
-    /// had to be merged before.
+    /// had to be merged before, or its rows must be normalized.
     Left,
     /// It failed and took everything before it with it. Without an error it is left for another batch.
     Lost(Option<SqlError>),
@@ -137,6 +137,9 @@ impl Executor {
                 End::Left => break,
                 End::Lost(error) => return Ok(Run::Lost(at, error)),
             }
+            if self.capture().needs_normalizing() {
+                break;
+            }
         }
         Ok(Run::Done(outcomes))
     }
@@ -217,6 +220,7 @@ impl Executor {
         self.listen(Listen::Closed);
         let stop = match result {
             Ok(_) if !alone && self.capture().is_over() => None,
+            Ok(_) if !alone && self.capture().needs_normalizing() => None,
             Ok(rows) => {
                 if !alone {
                     self.own(RELEASE).map_err(|error| fault(&error))?;
@@ -295,7 +299,8 @@ impl Executor {
         seen: &mut Seen,
     ) -> Result<Rows, Stop> {
         if !makes_index(&statement.sql) {
-            return self.any(statement, limits, bytes, seen);
+            let result = self.any(statement, limits, bytes, seen);
+            return result.map_err(|stop| self.abort_on_index_mismatch(stop));
         }
         // A name in double quotes that is no column would be taken for a text, until there is such a column: then the
         // index fits its table no more. Elsewhere such texts stay what they are, for many schemas have them.

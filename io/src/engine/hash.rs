@@ -2,7 +2,7 @@
 //!
 //! Everything that a statement can see: the schema in its order, all rows with their rowids, the
 //! tables behind virtual tables, `sqlite_sequence`, the numbers in the header, and whether foreign keys
-//! are enforced. Left out: Quorate's own table, generated columns (they follow from the others),
+//! are enforced. Left out: Quorate's own table, VIRTUAL generated columns, index entries,
 //! and where things lie in the file.
 
 use blake3::Hasher;
@@ -81,7 +81,7 @@ fn table(conn: &Connection, table: &Table, sink: &mut Sink) -> rusqlite::Result<
         Some(rowid) => rowid.clone(),
         None => table.key.iter().map(|key| key.term.as_str()).collect::<Vec<_>>().join(", "),
     };
-    let width = table.columns.len() + usize::from(table.rowid.is_some());
+    let width = table.columns.len() + table.stored.len() + usize::from(table.rowid.is_some());
     let mut statement = conn.prepare(&format!("{} ORDER BY {order}", table.select()))?;
     let mut rows = statement.query([])?;
     let mut count: i64 = 0;

@@ -8,7 +8,8 @@
 //! SQLite tells of every row that it changes, in order, through its *preupdate hook*. The effects of
 //! a batch are these changes: which row of which table, by its rowid, gets which values. Another
 //! copy does the same to the same rows. So whatever decides the values (`random()`, the clock,
-//! triggers, cascades, conflict clauses) runs once, and nothing can come out differently.
+//! triggers, cascades, conflict clauses) runs once. Each copy computes generated columns and index
+//! entries itself; `docs/internals/replication.md` explains how they are kept equal.
 //!
 //! SQLite's session extension, made for the like, does not do: it names a row by its primary key
 //! where there is one that is not the rowid, and never carries such a row's rowid, so the copies' rowids
@@ -64,11 +65,13 @@ mod effects;
 mod errors;
 mod execute;
 mod executor;
+mod expressions;
 mod ffi;
 mod functions;
 mod hash;
 mod interactive;
 mod merging;
+mod normalize;
 mod open;
 mod pinned;
 mod reader;
@@ -98,10 +101,11 @@ use quorate_core::engine::{
 };
 use rusqlite::Connection;
 
-use apply::Applier;
+use apply::{Applied, Applier};
 use errors::fault;
 use executor::Executor;
 use interactive::Interactive;
+use normalize::Normalized;
 use open::{COMMIT, Cached, Meta, Role, read_notes, write_meta, write_notes};
 
 pub use adopt::{NotAdopted, adopt};
@@ -147,6 +151,8 @@ pub struct SqliteEngine {
     state: State,
     /// What goes with [`State::Interactive`].
     interactive: Option<Interactive>,
+    /// Set in [`State::Open`] if the applier holds the batch instead of the executor.
+    normalized: Option<Normalized>,
     /// The executor has changed the schema that the applier knows.
     others_stale: bool,
     cached: Cached,
@@ -182,6 +188,7 @@ impl SqliteEngine {
             meta,
             state: State::Idle,
             interactive: None,
+            normalized: None,
             others_stale: false,
             cached,
         })
@@ -277,6 +284,7 @@ impl SqliteEngine {
         if result.is_err() {
             // The fault is what counts; what cannot be undone now is undone by reopening.
             let _ = self.executor.undo();
+            let _ = self.applier.rollback();
             self.state = State::Failed;
             self.interactive = None;
         }
@@ -284,6 +292,11 @@ impl SqliteEngine {
     }
 
     fn commit_at(&mut self, at: Position, notes: &[Note]) -> Result<(), Fault> {
+        if let Some(Normalized { meta, applied }) = self.normalized.take() {
+            let meta = Meta { at, ..meta };
+            self.applier.commit(&meta, notes)?;
+            return self.after_apply(meta, &applied);
+        }
         let meta = Meta { at, foreign_keys: self.executor.foreign_keys };
         write_meta(&self.executor.conn, &meta)
             .and_then(|()| write_notes(&self.executor.conn, notes))
@@ -318,6 +331,19 @@ impl SqliteEngine {
         }
         let mut meta = self.meta;
         let applied = self.applier.apply(&behind, notes, &mut meta)?;
+        self.after_apply(meta, &applied)
+    }
+
+    /// Reloads the applier's schema if the executor has changed it.
+    fn refresh_applier(&mut self) -> Result<(), Fault> {
+        if std::mem::take(&mut self.others_stale) {
+            self.applier.read_schema().map_err(|error| fault(&error))?;
+        }
+        Ok(())
+    }
+
+    /// Brings the executor up to date after the applier has committed.
+    fn after_apply(&mut self, meta: Meta, applied: &Applied) -> Result<(), Fault> {
         self.executor.stale = true;
         if applied.schema {
             self.executor.forget_schema();
@@ -344,7 +370,7 @@ impl Engine for SqliteEngine {
 
     fn execute(&mut self, batch: &[Transaction], limits: &SqlLimits) -> Result<Executed, Fault> {
         self.expect("execute", State::Idle)?;
-        let result = self.executor.batch(batch, limits);
+        let result = self.executor.batch(batch, limits).and_then(|batch| self.normalize(batch));
         let batch = self.checked(result)?;
         if !batch.effects.is_empty() {
             self.state = State::Open;
@@ -383,6 +409,7 @@ impl Engine for SqliteEngine {
             unreachable!("it goes with the state");
         };
         let result = self.executor.finish(interactive, self.meta.foreign_keys);
+        let result = result.and_then(|batch| self.normalize(batch));
         let batch = self.checked(result)?;
         self.state = if batch.effects.is_empty() { State::Idle } else { State::Open };
         Ok(Executed { outcomes: batch.outcomes, effects: Bytes::from(batch.effects) })
@@ -407,8 +434,13 @@ impl Engine for SqliteEngine {
             return self.expect("rollback", State::Idle);
         }
         self.interactive = None;
-        let result =
-            self.executor.undo().and_then(|()| self.executor.forget_batch(self.meta.foreign_keys));
+        let result = match self.normalized.take() {
+            Some(_) => self.applier.rollback(),
+            None => self
+                .executor
+                .undo()
+                .and_then(|()| self.executor.forget_batch(self.meta.foreign_keys)),
+        };
         self.checked(result)?;
         self.state = State::Idle;
         Ok(())
@@ -416,11 +448,7 @@ impl Engine for SqliteEngine {
 
     fn apply(&mut self, entries: &[Effect], notes: &[Note]) -> Result<(), Fault> {
         self.expect("apply", State::Idle)?;
-        let mut result = Ok(());
-        if std::mem::take(&mut self.others_stale) {
-            result = self.applier.read_schema().map_err(|error| fault(&error));
-        }
-        let result = result.and_then(|()| self.apply_behind(entries, notes));
+        let result = self.refresh_applier().and_then(|()| self.apply_behind(entries, notes));
         self.checked(result)
     }
 

@@ -3,7 +3,12 @@
 use rusqlite::types::Type;
 use rusqlite::{Connection, OptionalExtension as _};
 
-/// A column that holds a value of its own: neither generated, nor another name of the rowid.
+use super::expressions::Expressions;
+
+/// The value of `hidden` in `pragma_table_xinfo` for a STORED generated column.
+const STORED: i64 = 3;
+
+/// A column whose value is stored in the row: neither VIRTUAL nor an alias of the rowid.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Column {
     /// Its name, quoted for SQL.
@@ -33,6 +38,10 @@ pub(super) struct Table {
     pub(super) rowid: Option<String>,
     /// The columns that are carried.
     pub(super) columns: Vec<Column>,
+    /// STORED generated columns. Each copy computes them, and checksums cover them.
+    pub(super) stored: Vec<Column>,
+    /// Filled in by [`Self::load_to_tell`] only.
+    pub(super) expressions: Expressions,
     /// Without rowids: the primary key.
     pub(super) key: Vec<KeyColumn>,
 }
@@ -85,20 +94,20 @@ impl Table {
                 None => free_rowid_name(&raw).ok_or_else(|| hidden_rowid(&name))?.to_owned(),
             })
         };
-        let carried =
-            |(number, column): &(usize, &RawColumn)| column.hidden == 0 && alias != Some(*number);
-        let columns: Vec<Column> = raw
-            .iter()
-            .enumerate()
-            .filter(carried)
-            .map(|(number, column)| Column {
-                name: quoted(&column.name),
-                number,
-                is_real: is_real(&column.decltype),
-            })
-            .collect();
+        let of_kind = |hidden: i64| -> Vec<Column> {
+            raw.iter()
+                .enumerate()
+                .filter(|(number, column)| column.hidden == hidden && alias != Some(*number))
+                .map(|(number, column)| Column {
+                    name: quoted(&column.name),
+                    number,
+                    is_real: is_real(&column.decltype),
+                })
+                .collect()
+        };
+        let (columns, stored) = (of_kind(0), of_kind(STORED));
         let key = if without_rowid { key_of(conn, &name, &columns)? } else { Vec::new() };
-        Ok(Self { name, rowid, columns, key })
+        Ok(Self { name, rowid, columns, stored, expressions: Expressions::default(), key })
     }
 
     /// The same, of a table whose changes are to be told from now on. What an earlier release has told is applied
@@ -107,10 +116,13 @@ impl Table {
     /// # Errors
     /// See [`TableError`].
     pub(super) fn load_to_tell(conn: &Connection, name: &str) -> Result<Self, TableError> {
-        let table = Self::load(conn, name)?;
+        let mut table = Self::load(conn, name)?;
+        let raw = raw_columns(conn, name)?;
+        let names: Vec<&str> = raw.iter().map(|column| column.name.as_str()).collect();
+        table.expressions = Expressions::load(conn, name, &names)?;
         if table.rowid.is_none() {
             let name = &table.name;
-            if stored_columns(conn, name)? > raw_columns(conn, name)?.len() + 1 {
+            if stored_columns(conn, name)? > raw.len() + 1 {
                 // The rows are stored with the key first. SQLite's preupdate hook reads as many columns as the
                 // table has, and one more; for what is behind it tells NULL.
                 return Err(TableError::Refused(format!(
@@ -122,11 +134,11 @@ impl Table {
         Ok(table)
     }
 
-    /// `SELECT` of the carried columns, the rowid before them if there is one.
+    /// `SELECT` of the rowid if there is one, the carried columns, and the STORED columns.
     pub(super) fn select(&self) -> String {
         let mut names: Vec<&str> = Vec::with_capacity(self.columns.len() + 1);
         names.extend(self.rowid.as_deref());
-        names.extend(self.columns.iter().map(|column| column.name.as_str()));
+        names.extend(self.columns.iter().chain(&self.stored).map(|column| column.name.as_str()));
         format!("SELECT {} FROM main.{}", names.join(", "), quoted(&self.name))
     }
 

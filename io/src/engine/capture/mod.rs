@@ -18,7 +18,9 @@ use super::effects::{self, Key};
 use super::ffi::preupdate::{Change, NoValue, RowChange};
 use super::tables::{Table, TableError, quoted};
 use super::watch::Watch;
-use row::{encoded, old_value, put_delete, put_insert, put_update};
+use row::{
+    encoded, old_value, put_delete, put_insert, put_update, replaces_stale_value, stored_checksum,
+};
 
 /// Which changes of rows are written down.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -40,6 +42,8 @@ pub(super) struct Mark {
     length: usize,
     named: usize,
     generation: usize,
+    stored_checksums: usize,
+    needs_normalizing: bool,
 }
 
 /// Why what was captured is of no use.
@@ -84,6 +88,11 @@ pub(super) struct Capture {
     /// have gathered.
     indexes: Vec<String>,
     scratch: Vec<u8>,
+    /// See [`effects::Segment::StoredChecksums`].
+    stored_checksums: Vec<u32>,
+    /// Length of `stored_checksums` when the current transaction began.
+    checksums_begin: usize,
+    needs_normalizing: bool,
 }
 
 impl Capture {
@@ -104,6 +113,9 @@ impl Capture {
             inserted: false,
             indexes: Vec::new(),
             scratch: Vec::new(),
+            stored_checksums: Vec::new(),
+            checksums_begin: 0,
+            needs_normalizing: false,
         }
     }
 
@@ -116,6 +128,9 @@ impl Capture {
         self.begin = self.bytes.len();
         self.named.clear();
         self.generation = 0;
+        self.stored_checksums.clear();
+        self.checksums_begin = 0;
+        self.needs_normalizing = false;
         self.trouble = None;
         self.rewritten = None;
         self.indexes.clear();
@@ -131,24 +146,43 @@ impl Capture {
     pub(super) fn take(&mut self) -> Vec<u8> {
         self.named.clear();
         let capacity = self.bytes.len().min(64 * 1024);
-        std::mem::replace(&mut self.bytes, Vec::with_capacity(capacity))
+        let mut bytes = std::mem::replace(&mut self.bytes, Vec::with_capacity(capacity));
+        if !self.needs_normalizing {
+            effects::prepend_stored_checksums(&mut bytes, &self.stored_checksums);
+        }
+        bytes
+    }
+
+    /// Whether applying the batch's effects may give other generated values or index entries than
+    /// executing it did. If so, [`super::normalize`] computes the checksums of stored values.
+    pub(super) fn needs_normalizing(&self) -> bool {
+        self.needs_normalizing
     }
 
     /// Begins a transaction; the way back to before it.
     pub(super) fn mark(&mut self) -> Mark {
         self.begin = self.bytes.len();
+        self.checksums_begin = self.stored_checksums.len();
         self.indexes.clear();
         self.here()
     }
 
     /// The way back to what is captured now.
     pub(super) fn here(&self) -> Mark {
-        Mark { length: self.bytes.len(), named: self.named.len(), generation: self.generation }
+        Mark {
+            length: self.bytes.len(),
+            named: self.named.len(),
+            generation: self.generation,
+            stored_checksums: self.stored_checksums.len(),
+            needs_normalizing: self.needs_normalizing,
+        }
     }
 
     /// Forgets what came after `mark`.
     pub(super) fn back_to(&mut self, mark: Mark) {
         self.bytes.truncate(mark.length);
+        self.stored_checksums.truncate(mark.stored_checksums);
+        self.needs_normalizing = mark.needs_normalizing;
         self.skipped = 0;
         self.trouble = None;
         self.rewritten = None;
@@ -179,12 +213,14 @@ impl Capture {
 
     /// Bytes of the current transaction, those included that were not kept.
     pub(super) fn own_bytes(&self) -> usize {
-        self.bytes.len() - self.begin + self.skipped
+        let checksums = self.stored_checksums.len() - self.checksums_begin;
+        self.bytes.len() - self.begin + self.skipped + effects::stored_checksums_size(checksums)
     }
 
     /// Whether the batch has become too large for its limit.
     pub(super) fn is_over(&self) -> bool {
-        self.skipped > 0 || self.bytes.len() > self.limit
+        let checksums = effects::stored_checksums_size(self.stored_checksums.len());
+        self.skipped > 0 || self.bytes.len() + checksums > self.limit
     }
 
     /// The tables in whose `…_data` the current transaction wrote, if it is too large by itself.
@@ -355,6 +391,10 @@ impl Capture {
     }
 
     fn write(&mut self, row: &RowChange<'_>, table: &Arc<Table>) -> Result<(), NoValue> {
+        let stale = row.change == Change::Update && replaces_stale_value(row, table)?;
+        self.needs_normalizing |=
+            stale || (row.change != Change::Delete && table.expressions.reads_subtypes());
+        let checksum = stored_checksum(row, table)?;
         let (before, named) = (self.bytes.len(), self.named.len());
         let over = self.is_over();
         let number = if over { 0 } else { self.number(table) };
@@ -364,8 +404,12 @@ impl Capture {
             Change::Insert => put_insert(&mut out, number, row, table),
             Change::Delete if over => put_delete(&mut out, &mut Vec::new(), number, row, table),
             Change::Delete => put_delete(&mut out, &mut self.scratch, number, row, table),
-            Change::Update => put_update(&mut out, number, row, table),
+            // SQLite updates an index on a generated column only if one of its inputs is assigned.
+            Change::Update => put_update(&mut out, number, row, table, stale),
         };
+        if out.len() > start {
+            self.stored_checksums.extend(checksum);
+        }
         if over {
             self.skipped += out.len() - start;
             out.clear();

@@ -3,7 +3,7 @@
 use rusqlite::types::ValueRef;
 
 use crate::engine::effects::{self, Key};
-use crate::engine::ffi::preupdate::{NoValue, RowChange};
+use crate::engine::ffi::preupdate::{Change, NoValue, RowChange};
 use crate::engine::tables::{Column, Table};
 
 pub(super) fn put_insert(
@@ -40,17 +40,19 @@ pub(super) fn put_update(
     number: usize,
     row: &RowChange<'_>,
     table: &Table,
+    all_columns: bool,
 ) -> Result<(), NoValue> {
     let mut old_row = Vec::with_capacity(64);
     let mut changed = Vec::new();
     for (place, column) in table.columns.iter().enumerate() {
         let (old, new) = (old_value(row, column)?, row.new_value(column.number)?);
         effects::put_check_value(&mut old_row, old);
-        if !same(old, new) {
+        if all_columns || !same(old, new) {
             changed.push((place, new));
         }
     }
-    let rowid = (table.rowid.is_some() && row.old_rowid != row.new_rowid).then_some(row.new_rowid);
+    let sets_rowid = all_columns || row.old_rowid != row.new_rowid;
+    let rowid = (table.rowid.is_some() && sets_rowid).then_some(row.new_rowid);
     if changed.is_empty() && rowid.is_none() {
         return Ok(());
     }
@@ -61,6 +63,38 @@ pub(super) fn put_update(
         effects::put_value(out, value);
     }
     Ok(())
+}
+
+/// The checksum of the row's STORED generated values before the change. `None` for an insert, or
+/// if the table has no such columns.
+pub(super) fn stored_checksum(row: &RowChange<'_>, table: &Table) -> Result<Option<u32>, NoValue> {
+    if row.change == Change::Insert || table.stored.is_empty() {
+        return Ok(None);
+    }
+    let mut bytes = Vec::new();
+    for column in &table.stored {
+        effects::put_check_value(&mut bytes, old_value(row, column)?);
+    }
+    Ok(Some(crc32c::crc32c(&bytes)))
+}
+
+/// Whether an update changes a STORED generated value although none of its inputs change. This
+/// happens when the old value was computed elsewhere, for example by another version of SQLite.
+pub(super) fn replaces_stale_value(row: &RowChange<'_>, table: &Table) -> Result<bool, NoValue> {
+    let changes =
+        |column: &Column| Ok(!same(old_value(row, column)?, row.new_value(column.number)?));
+    for stored in &table.stored {
+        let mut stale = changes(stored)?;
+        for input in &table.columns {
+            if stale && table.expressions.depends_on(stored.number, input.number) {
+                stale = !changes(input)?;
+            }
+        }
+        if stale {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// The value that a row had. Of a row that is older than the column SQLite tells the default as it is written

@@ -3,8 +3,8 @@
 use rusqlite::types::ValueRef;
 
 use super::{
-    COLUMNS_MAX, DELETE, FOREIGN_KEYS, INSERT, Key, SCRIPT, SEQUENCES, STATISTICS, Segment,
-    Statistics, TABLE, UPDATE, VERSION,
+    CHECKSUM_DIGITS, COLUMNS_MAX, DELETE, FOREIGN_KEYS, INSERT, Key, SCRIPT, SEQUENCES, STATISTICS,
+    STORED_CHECKSUMS, Segment, Statistics, TABLE, UPDATE, VERSION,
 };
 
 /// Why effects cannot be read.
@@ -58,7 +58,8 @@ impl<'a> Decoder<'a> {
             UPDATE => self.update()?,
             SCRIPT => {
                 self.tables.clear();
-                Segment::Script(self.text()?)
+                let sql = self.text()?;
+                stored_checksums(sql).map_or(Segment::Script(sql), Segment::StoredChecksums)
             }
             SEQUENCES => self.sequences()?,
             FOREIGN_KEYS => Segment::ForeignKeys(self.flag()?),
@@ -224,6 +225,13 @@ impl<'a> Decoder<'a> {
         }
         Err(Unreadable("a number has more than 64 bits"))
     }
+}
+
+/// The checksums in `script`, if it consists of nothing else. A client's statement may start with
+/// the same comment, but then a line break follows.
+fn stored_checksums(script: &str) -> Option<Vec<u32>> {
+    let chunks = script.strip_prefix(STORED_CHECKSUMS)?.as_bytes().chunks(CHECKSUM_DIGITS);
+    chunks.map(|digits| u32::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()).collect()
 }
 
 const ENDS: Unreadable = Unreadable("they end in the middle of a segment");

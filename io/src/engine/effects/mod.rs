@@ -29,6 +29,11 @@ const SEQUENCES: u8 = 6;
 const FOREIGN_KEYS: u8 = 7;
 const STATISTICS: u8 = 8;
 
+/// Starts the script that encodes [`Segment::StoredChecksums`].
+const STORED_CHECKSUMS: &str = "--stored:";
+/// Hexadecimal digits per checksum in that script.
+const CHECKSUM_DIGITS: usize = 8;
+
 /// Which row: what names it in its table.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) enum Key<'a> {
@@ -63,6 +68,10 @@ pub(super) enum Segment<'a> {
     ForeignKeys(bool),
     /// All rows of the tables that ANALYZE fills: table, columns, rows.
     Statistics(Vec<Statistics<'a>>),
+    /// One checksum of the old STORED generated values for each update and delete in a table that
+    /// has such columns, in order. Optional, and always the first segment. It is encoded as a
+    /// script that holds only a comment, so releases that predate it ignore it.
+    StoredChecksums(Vec<u32>),
 }
 
 /// A row of `sqlite_sequence` less its name: rowid and value.
@@ -185,6 +194,24 @@ fn put_key(out: &mut Vec<u8>, key: &Key<'_>) {
 pub(super) fn put_script(out: &mut Vec<u8>, sql: &str) {
     out.push(SCRIPT);
     put_bytes(out, sql.as_bytes());
+}
+
+/// Inserts a [`Segment::StoredChecksums`] after the version byte, unless there are no checksums.
+pub(super) fn prepend_stored_checksums(effects: &mut Vec<u8>, checksums: &[u32]) {
+    if checksums.is_empty() {
+        return;
+    }
+    let mut comment = STORED_CHECKSUMS.to_owned();
+    comment.extend(checksums.iter().map(|checksum| format!("{checksum:0CHECKSUM_DIGITS$x}")));
+    let mut segment = Vec::new();
+    put_script(&mut segment, &comment);
+    effects.splice(1..1, segment);
+}
+
+/// An upper bound on the bytes that [`prepend_stored_checksums`] adds.
+pub(super) fn stored_checksums_size(count: usize) -> usize {
+    const TAG_AND_LENGTH: usize = 6;
+    if count == 0 { 0 } else { TAG_AND_LENGTH + STORED_CHECKSUMS.len() + count * CHECKSUM_DIGITS }
 }
 
 pub(super) fn put_foreign_keys(out: &mut Vec<u8>, on: bool) {

@@ -16,7 +16,7 @@ fn sample() -> Bytes {
         "UPDATE t SET w = 'long text'",
         "DELETE FROM t WHERE id = 1",
         "PRAGMA foreign_keys = OFF",
-        "CREATE TABLE u(k PRIMARY KEY) WITHOUT ROWID",
+        "CREATE TABLE u(k PRIMARY KEY, s AS (upper(k)) STORED) WITHOUT ROWID",
         "INSERT INTO u VALUES('k'), ('l')",
         "DELETE FROM u WHERE k = 'l'",
         "ANALYZE",
@@ -48,9 +48,10 @@ fn every_kind_of_segment_is_in_the_sample() {
             Segment::Sequences { .. } => 6,
             Segment::ForeignKeys(_) => 7,
             Segment::Statistics(_) => 8,
+            Segment::StoredChecksums(_) => 9,
         });
     }
-    assert_eq!(kinds.len(), 8);
+    assert_eq!(kinds.len(), 9);
 }
 
 #[test]

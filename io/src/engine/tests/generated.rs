@@ -54,7 +54,11 @@ impl World {
 
     fn value(&mut self) -> String {
         let small = self.dice.below(12);
-        match self.dice.below(14) {
+        match self.dice.below(18) {
+            14 => format!("json('[{}]')", small % 3),
+            15 => format!("'[{}]'", small % 3),
+            16 => format!("{small} / 3.0"),
+            17 => self.dice.pick(&["-0.0", "1e18", "9007199254740993", "json_quote(1)"]).into(),
             0 => "NULL".into(),
             1..=4 => small.to_string(),
             5 => format!("{small}.5"),
@@ -67,6 +71,47 @@ impl World {
             12 => "datetime('now', 'subsec')".into(),
             _ => format!("'{small}'"),
         }
+    }
+
+    /// A deterministic expression for a generated column or an index.
+    fn expression(&mut self) -> String {
+        let column = self.column();
+        // JSON cannot hold BLOBs. `iif` passes the subtype of other values on.
+        let json = format!("iif(typeof({column}) = 'blob', 0, {column})");
+        match self.dice.below(9) {
+            0 => format!("json_array({json})"),
+            1 => format!("json_object('k', {json})"),
+            2 => format!("json_set('{{}}', '$.k', {json})"),
+            3 => format!("sin({column}) + pow(n, 0.3)"),
+            4 => format!("atan2({column}, -1)"),
+            5 => format!("{column} || ''"),
+            6 => format!("quote({column}) || typeof(n)"),
+            7 => format!("{column} / 2"),
+            _ => column.to_owned(),
+        }
+    }
+
+    /// A schema change that adds something for each copy to compute, or changes a constraint.
+    fn computed_schema(&mut self) -> String {
+        self.made += 1;
+        let (table, column, made) = (self.table(), self.column(), self.made);
+        let (expression, unique) = (self.expression(), self.dice.pick(&["", "", "UNIQUE "]));
+        let alter = match self.dice.below(11) {
+            0 | 1 => return format!("CREATE {unique}INDEX i{made} ON {table}({expression})"),
+            2 | 3 => {
+                let filter = format!("length({expression}) % 4 < 2");
+                return format!("CREATE {unique}INDEX i{made} ON {table}({column}) WHERE {filter}");
+            }
+            4 => format!("ADD COLUMN a{made} AS ({expression})"),
+            5 => format!("ADD COLUMN a{made} REAL NOT NULL DEFAULT 1 CHECK (a{made} > 0)"),
+            // Holds only on a connection that has not inserted rowid 1 last.
+            6 => "ADD CONSTRAINT c CHECK (last_insert_rowid() <> 1)".to_owned(),
+            7 => "DROP CONSTRAINT c".to_owned(),
+            8 => format!("ALTER COLUMN {column} SET NOT NULL"),
+            9 => format!("ALTER COLUMN {column} DROP NOT NULL"),
+            _ => return "INSERT INTO ft(ft, rank) VALUES('merge', -4)".to_owned(),
+        };
+        format!("ALTER TABLE {table} {alter}")
     }
 
     fn condition(&mut self) -> String {
@@ -114,6 +159,11 @@ impl World {
         let mut extra = String::new();
         if self.dice.one_in(3) {
             extra.push_str(", g AS (n || 'v'), s AS (coalesce(u, 0) + 1) STORED");
+        }
+        for number in 0..self.dice.below(3) {
+            let affinity = self.dice.pick(&["", "TEXT", "REAL", "INT"]);
+            let kind = self.dice.pick(&["STORED", "STORED", "STORED UNIQUE", "VIRTUAL UNIQUE"]);
+            let _ = write!(extra, ", e{number} {affinity} AS ({}) {kind}", self.expression());
         }
         if self.dice.one_in(2) {
             let parent = self.table();
@@ -260,6 +310,7 @@ impl World {
                 let sql = match self.dice.below(60) {
                     0 => format!("PRAGMA foreign_keys = {}", self.dice.below(2)),
                     1..=10 => self.schema(),
+                    11..=14 => self.computed_schema(),
                     _ => self.write(),
                 };
                 // SQLite takes some of these for a part of a name.
@@ -347,6 +398,11 @@ impl Seed {
     fn catch_up(&mut self, dice: &mut Dice) {
         self.late.apply(&self.waiting, &[]).unwrap();
         self.waiting.clear();
+        let expected = dump(&self.owner);
+        for copy in [&self.owner, &self.follower, &self.late] {
+            assert_eq!(dump(copy), expected);
+            assert_eq!(query(copy, "PRAGMA integrity_check"), [[text("ok")]]);
+        }
         assert_eq!(self.late.content_hash().unwrap(), self.owner.content_hash().unwrap());
         let path = self.late.path().to_owned();
         if dice.one_in(2) {
@@ -403,9 +459,6 @@ fn run(seed: u64, batches: usize) -> [usize; 2] {
         }
     }
     copies.catch_up(&mut world.dice);
-    for copy in [&copies.owner, &copies.follower, &copies.late] {
-        assert_eq!(query(copy, "PRAGMA integrity_check"), [[text("ok")]]);
-    }
     assert!(copies.dir.path().exists());
     assert!(copies.finished > 0, "no interactive transaction came to its end");
     copies.done

@@ -12,6 +12,7 @@ mod interactive;
 mod limits;
 mod pinned;
 mod readers;
+mod recomputed;
 mod refusals;
 mod rows;
 mod schema;
@@ -129,8 +130,35 @@ impl Copies {
         assert_eq!(late.content_hash().unwrap(), self.owner.content_hash().unwrap());
         for copy in [&self.owner, &self.follower, &late] {
             assert_eq!(query(copy, "PRAGMA integrity_check"), [[text("ok")]]);
+            assert_eq!(dump(copy), dump(&self.owner));
         }
     }
+}
+
+/// The schema and every column of every row, read without the engine's own code.
+fn dump(copy: &SqliteEngine) -> Vec<String> {
+    let conn = rusqlite::Connection::open(copy.path()).unwrap();
+    let mut tables = conn
+        .prepare(
+            "SELECT format('SELECT %s* FROM \"%w\" NOT INDEXED', iif(wr, '', '_rowid_, '), name)
+             FROM pragma_table_list WHERE schema = 'main' AND type IN ('table', 'shadow')
+               AND name <> 'sqlite_schema'
+             UNION SELECT 'SELECT type, name, tbl_name, sql FROM sqlite_schema'",
+        )
+        .unwrap();
+    let mut lines = Vec::new();
+    for sql in tables.query_map([], |row| row.get::<_, String>(0)).unwrap() {
+        let sql = sql.unwrap();
+        let mut statement = conn.prepare(&sql).unwrap();
+        let width = statement.column_count();
+        let mut rows = statement.raw_query();
+        while let Some(row) = rows.next().unwrap() {
+            let values: Vec<_> = (0..width).map(|column| row.get_ref(column).unwrap()).collect();
+            lines.push(format!("{sql}: {values:?}"));
+        }
+    }
+    lines.sort_unstable();
+    lines
 }
 
 /// What a reader of the copy gets.

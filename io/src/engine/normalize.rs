@@ -1,0 +1,79 @@
+//! Row normalization: the owner stores exactly the rows that its followers will store.
+//!
+//! Followers compute generated columns and index entries from a row's ordinary values. Executing
+//! a statement can give another result: `json_array(a)` is `[[1]]` while `json('[1]')` is being
+//! inserted into `a`, but `["[1]"]` once `a` is plain text. When capture detects that this is
+//! possible, the owner rolls the transaction back and applies its effects as a follower would,
+//! before proposing them. If that fails, the client gets the error and nothing reaches the log.
+//!
+//! Such a transaction is the only one in its batch that writes, and the last one in it.
+
+use quorate_core::engine::{Fault, SqlError, SqlErrorKind};
+
+use super::SqliteEngine;
+use super::apply::Applied;
+use super::errors::{Stop, refusal};
+use super::execute::Batch;
+use super::executor::Executor;
+use super::open::Meta;
+
+/// A normalized batch that is open on the applier's connection.
+pub(super) struct Normalized {
+    pub(super) meta: Meta,
+    pub(super) applied: Applied,
+}
+
+impl SqliteEngine {
+    /// Normalizes the batch that the executor has just finished, if necessary.
+    pub(super) fn normalize(&mut self, mut batch: Batch) -> Result<Batch, Fault> {
+        if batch.effects.is_empty() || !self.executor.capture().needs_normalizing() {
+            return Ok(batch);
+        }
+        self.executor.undo()?;
+        self.executor.forget_batch(self.meta.foreign_keys)?;
+        self.refresh_applier()?;
+        let mut meta = self.meta;
+        match self.applier.stage(&mut batch.effects, &mut meta) {
+            Ok(applied) => self.normalized = Some(Normalized { meta, applied }),
+            Err(Stop::Fault(fault)) => return Err(fault),
+            Err(Stop::Sql(error)) => {
+                self.applier.rollback()?;
+                batch.effects.clear();
+                if let Some(outcome) = batch.outcomes.iter_mut().rfind(|outcome| outcome.is_ok()) {
+                    let message = format!(
+                        "{} (after recomputing generated columns and indexes from the stored \
+                         values); the transaction was rolled back",
+                        error.message
+                    );
+                    let statement = outcome.as_ref().map_or(0, Vec::len);
+                    *outcome = Err(SqlError { message, statement, ..error });
+                }
+            }
+        }
+        Ok(batch)
+    }
+}
+
+impl Executor {
+    /// Until it is normalized, a row may not match its index entries, and SQLite reports
+    /// corruption if the transaction changes it again. The file is intact, so this fails the
+    /// transaction instead of the copy. Other errors are returned unchanged.
+    pub(super) fn abort_on_index_mismatch(&mut self, stop: Stop) -> Stop {
+        let Stop::Fault(Fault::Corrupt(cause)) = &stop else { return stop };
+        if !self.capture().needs_normalizing() {
+            return stop;
+        }
+        self.statements.authorizer.guard(false);
+        if let Err(fault) = self.undo() {
+            return Stop::Fault(fault);
+        }
+        refusal(
+            SqlErrorKind::Unsupported,
+            format!(
+                "an index does not match a row written earlier in this transaction; the \
+                 transaction was rolled back. Commit before changing the row again, or write \
+                 json(column) in JSON expressions of the schema. SQLite reported: {cause}"
+            ),
+        )
+    }
+}
