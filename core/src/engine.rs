@@ -345,6 +345,16 @@ pub struct ContentHash {
     pub hash: [u8; 32],
 }
 
+/// The columns that a [`ContentHash`] covers. Only hashes of the same scope are comparable.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum HashScope {
+    /// Every stored column.
+    #[default]
+    Full,
+    /// No generated columns, as in releases before [`crate::Protocol::STORED_HASH`].
+    WithoutGenerated,
+}
+
 /// The writer of one copy.
 pub trait Engine {
     /// The last entry whose effects are committed in the copy; zero for a new one.

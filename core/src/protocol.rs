@@ -30,6 +30,8 @@ impl Protocol {
     pub const SAFE_DEFAULTS: Self = Self(4);
     /// The server holds read snapshots: [`crate::snapshot_read`].
     pub const SNAPSHOT_READS: Self = Self(4);
+    /// Content hashes cover STORED generated columns: [`crate::engine::HashScope::Full`].
+    pub const STORED_HASH: Self = Self(4);
     /// That of this release.
     pub const NEWEST: Self = Self(4);
 }

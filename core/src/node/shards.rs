@@ -295,6 +295,7 @@ impl Node {
             write_quorum: shard.write_quorum(),
             asynchronous: shard.database.settings.execution_mode == ExecutionMode::Asynchronous,
             preferred: stay.next(),
+            hash_scope: super::verify::hash_scope(shard),
             online: shard.shard.copies.get(&self.id()) == Some(&CopyStatus::Online),
             static_owner: self.static_owner_of(shard),
             shards_here: self.shards.all.len(),

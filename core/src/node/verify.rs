@@ -5,7 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Node;
+use crate::configuration::ShardRef;
+use crate::engine::HashScope;
 use crate::ids::{LinkId, LogId, NodeId};
+use crate::protocol::Protocol;
 use crate::shard::{CopyHash, Hashed, Mark, NoHash, Reply, RequestId, ShardError};
 use crate::time::Time;
 use crate::wire::Packet;
@@ -36,6 +39,18 @@ impl Verifications {
             return None;
         }
         self.running.values().map(|running| running.until).min()
+    }
+}
+
+/// The widest scope that every copy of `shard` supports, so that equal copies have equal hashes
+/// during a rolling upgrade.
+pub(super) fn hash_scope(shard: ShardRef<'_>) -> HashScope {
+    let mut starts =
+        shard.shard.copies.keys().filter_map(|node| shard.document.servers.get(node)?.start);
+    if starts.all(|start| start.protocol >= Protocol::STORED_HASH) {
+        HashScope::Full
+    } else {
+        HashScope::WithoutGenerated
     }
 }
 

@@ -11,8 +11,8 @@ use super::session::{Delivery, Once, SESSION_BYTES_MAX, SessionId};
 use super::verify::{Hashed, Mark};
 use crate::configuration::{QuorumRule, ShardRef};
 use crate::engine::{
-    ContentHash, Effect, Executed, Fault, Note, Outcome, Position, Rights, Rows, SqlError,
-    SqlLimits, Stepped, Transaction,
+    ContentHash, Effect, Executed, Fault, HashScope, Note, Outcome, Position, Rights, Rows,
+    SqlError, SqlLimits, Stepped, Transaction,
 };
 use crate::ids::{ClusterId, DatabaseId, Generation, LogId, NodeId};
 use crate::snapshot_read::{SnapshotId, SnapshotKey};
@@ -45,6 +45,8 @@ pub struct Terms {
     pub asynchronous: bool,
     /// Who should own the shard: a leader hands over to it once it holds everything.
     pub preferred: Option<NodeId>,
+    /// The widest scope of content hash that every copy of the shard can compute.
+    pub hash_scope: HashScope,
     /// Whether this copy may serve reads of its own: it is `ONLINE`.
     pub online: bool,
     /// The static owner, if that is another one: leading the log, this node is a caretaker.
@@ -486,7 +488,7 @@ pub enum CallKind {
     CloseSnapshot(SnapshotKey),
     /// The hash of the content as it stands when this call's turn has come, of one state, while later
     /// calls are carried out.
-    Hash(Mark),
+    Hash(Mark, HashScope),
 }
 
 impl CallKind {

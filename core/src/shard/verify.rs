@@ -132,7 +132,7 @@ impl Shard {
         }
         expected.asked = Some(epoch);
         self.verify.asked.1 += 1;
-        self.call(CallKind::Hash(mark));
+        self.call(CallKind::Hash(mark, self.terms.hash_scope));
     }
 
     pub(super) fn on_hashed(&mut self, epoch: u64, mark: Mark, result: Result<ContentHash, Fault>) {

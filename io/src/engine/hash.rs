@@ -6,7 +6,7 @@
 //! and where things lie in the file.
 
 use blake3::Hasher;
-use quorate_core::engine::{ContentHash, Fault};
+use quorate_core::engine::{ContentHash, Fault, HashScope};
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 
@@ -21,7 +21,7 @@ const PIECE_BYTES: usize = 64 * 1024;
 /// Hashes what is committed, on one state.
 pub(super) fn content(conn: &Connection) -> Result<ContentHash, Fault> {
     run(conn, BEGIN).map_err(|error| fault(&error))?;
-    let hashed = of_open(conn);
+    let hashed = of_open(conn, HashScope::Full);
     let ended = run(conn, ROLLBACK);
     let hash = hashed?;
     ended.map_err(|error| fault(&error))?;
@@ -29,14 +29,14 @@ pub(super) fn content(conn: &Connection) -> Result<ContentHash, Fault> {
 }
 
 /// Hashes the state that the open transaction of `conn` sees.
-pub(super) fn of_open(conn: &Connection) -> Result<ContentHash, Fault> {
-    hash(conn).map_err(|error| match error {
+pub(super) fn of_open(conn: &Connection, scope: HashScope) -> Result<ContentHash, Fault> {
+    hash(conn, scope).map_err(|error| match error {
         TableError::Sql(error) => fault(&error),
         TableError::Refused(why) => Fault::Corrupt(why),
     })
 }
 
-fn hash(conn: &Connection) -> Result<ContentHash, TableError> {
+fn hash(conn: &Connection, scope: HashScope) -> Result<ContentHash, TableError> {
     let meta = read_meta(conn)?;
     let mut sink = Sink { hasher: Hasher::new(), piece: Vec::with_capacity(2 * PIECE_BYTES) };
     sink.value(ValueRef::Integer(i64::from(meta.foreign_keys)));
@@ -46,7 +46,11 @@ fn hash(conn: &Connection) -> Result<ContentHash, TableError> {
     }
     let names = schema(conn, &mut sink)?;
     for name in names {
-        table(conn, &Table::load(conn, &name)?, &mut sink)?;
+        let mut loaded = Table::load(conn, &name)?;
+        if scope == HashScope::WithoutGenerated {
+            loaded.stored.clear();
+        }
+        table(conn, &loaded, &mut sink)?;
     }
     sink.flush();
     Ok(ContentHash { at: meta.at, hash: *sink.hasher.finalize().as_bytes() })

@@ -97,7 +97,8 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use quorate_core::engine::{
-    ContentHash, Effect, Engine, Executed, Fault, Note, Position, SqlLimits, Stepped, Transaction,
+    ContentHash, Effect, Engine, Executed, Fault, HashScope, Note, Position, SqlLimits, Stepped,
+    Transaction,
 };
 use rusqlite::Connection;
 
@@ -261,8 +262,8 @@ impl SqliteEngine {
     ///
     /// # Errors
     /// It cannot be opened.
-    pub fn view(&self) -> Result<View, Fault> {
-        View::open(&self.path)
+    pub fn view(&self, scope: HashScope) -> Result<View, Fault> {
+        View::open(&self.path, scope)
     }
 
     /// Fails if the engine is not in the state that a call needs.

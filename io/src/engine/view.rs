@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{Builder, JoinHandle};
 
-use quorate_core::engine::{ContentHash, Fault};
+use quorate_core::engine::{ContentHash, Fault, HashScope};
 use rusqlite::Connection;
 
 use super::errors::{fault, without_panic};
@@ -18,6 +18,7 @@ const STEPS: i32 = 10_000;
 /// A state of a copy, kept from being overwritten: the WAL grows while it is there.
 pub struct View {
     conn: Connection,
+    scope: HashScope,
     stop: Arc<AtomicBool>,
 }
 
@@ -26,7 +27,7 @@ impl View {
     ///
     /// # Errors
     /// It is not there, or is no copy.
-    pub(super) fn open(path: &Path) -> Result<Self, Fault> {
+    pub(super) fn open(path: &Path, scope: HashScope) -> Result<Self, Fault> {
         let mut conn = open::connect(path, Role::Reader)?;
         let stop = Arc::new(AtomicBool::new(false));
         let stops = Arc::clone(&stop);
@@ -35,7 +36,7 @@ impl View {
             // The state is the one that the first read finds.
             .and_then(|()| read_meta(&conn))
             .map_err(|error| fault(&error))?;
-        Ok(Self { conn, stop })
+        Ok(Self { conn, scope, stop })
     }
 
     /// Its hash.
@@ -43,7 +44,7 @@ impl View {
     /// # Errors
     /// A [`Fault`].
     pub fn content_hash(&self) -> Result<ContentHash, Fault> {
-        hash::of_open(&self.conn)
+        hash::of_open(&self.conn, self.scope)
     }
 }
 

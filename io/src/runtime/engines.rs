@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_core::engine::{
-    ContentHash, Engine as _, Executed, Fault, Outcome, Position, SqlError, SqlErrorKind,
-    SqlLimits, Stepped, Transaction,
+    ContentHash, Engine as _, Executed, Fault, HashScope, Outcome, Position, SqlError,
+    SqlErrorKind, SqlLimits, Stepped, Transaction,
 };
 use quorate_core::shard::{Answer, Call, CallKind};
 use quorate_core::{Generation, LogId};
@@ -207,13 +207,13 @@ fn write(
         if writing.failed == Some(epoch) {
             continue;
         }
-        if let CallKind::Hash(mark) = what {
+        if let CallKind::Hash(mark, scope) = what {
             let to = answers.clone();
             let tell = move |hash| {
                 // Whoever asked is gone with the node.
                 let _ = to.send((log, epoch, Answer::Hashed(mark, hash)));
             };
-            writing.hash(log, tell);
+            writing.hash(log, scope, tell);
             continue;
         }
         let answer = without_panic(|| writing.carry_out(what)).unwrap_or_else(|fault| {
@@ -295,7 +295,7 @@ impl Writing {
             | CallKind::Query(..)
             | CallKind::QuerySnapshot(..)
             | CallKind::CloseSnapshot(_)
-            | CallKind::Hash(_) => {
+            | CallKind::Hash(..) => {
                 unreachable!("handled elsewhere")
             }
         })
@@ -380,12 +380,13 @@ impl Writing {
     fn hash(
         &mut self,
         log: LogId,
+        scope: HashScope,
         tell: impl FnOnce(Result<ContentHash, Fault>) + Send + Clone + 'static,
     ) {
         let busy = self.hashing.as_ref().is_some_and(|hashing| !hashing.is_finished());
         let view = match &self.engine {
             _ if busy => Err(Fault::Io("an earlier hash of this copy is still under way".into())),
-            Some(engine) => engine.view(),
+            Some(engine) => engine.view(scope),
             None => Err(Fault::Misuse { call: "hash", state: "the copy is not open" }),
         };
         let name = format!("shard {} hashes", log.0);

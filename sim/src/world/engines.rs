@@ -456,7 +456,7 @@ fn perform(memory: &mut Memory, what: &CallKind) -> Result<Answer, Fault> {
         }
         CallKind::Step(statements) => Answer::Stepped(memory.step(statements)?),
         CallKind::Finish => Answer::Executed(memory.finish()?),
-        CallKind::Hash(mark) => Answer::Hashed(*mark, Ok(memory.hash())),
+        CallKind::Hash(mark, _) => Answer::Hashed(*mark, Ok(memory.hash())),
         CallKind::Commit(at, notes) => {
             memory.commit(*at, notes)?;
             Answer::Committed

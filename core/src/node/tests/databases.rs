@@ -1027,3 +1027,24 @@ fn a_transaction_that_no_packet_can_hold_is_not_passed_on_and_its_link_stays() {
     assert_eq!(world.link_between(other, owner), link);
     assert!(done(&write(&mut world, other, insert(1))));
 }
+
+#[test]
+fn generated_columns_are_hashed_only_while_every_copy_supports_it() {
+    use crate::Protocol;
+    use crate::engine::HashScope;
+    let mut world = with_database(3, &Defaults::default(), &Settings::default());
+    for (protocol, scope) in
+        [(Protocol::PROMISED, HashScope::WithoutGenerated), (Protocol::NEWEST, HashScope::Full)]
+    {
+        world.kill(2);
+        world.machines[2].config.protocol = protocol;
+        world.start(2);
+        let agreed = |world: &World| {
+            (0..2).all(|at| {
+                let shard = world.node(at).configuration().unwrap().shard("demo", "main").unwrap();
+                crate::node::verify::hash_scope(shard) == scope
+            })
+        };
+        assert!(world.until(SECOND * 10, agreed), "{scope:?}");
+    }
+}

@@ -183,7 +183,7 @@ impl Machine {
             }
             CallKind::Step(statements) => engine.step(statements).map(Answer::Stepped),
             CallKind::Finish => engine.finish().map(Answer::Executed),
-            CallKind::Hash(mark) => Ok(Answer::Hashed(*mark, Ok(engine.hash()))),
+            CallKind::Hash(mark, _) => Ok(Answer::Hashed(*mark, Ok(engine.hash()))),
         });
         Some(answer.unwrap_or_else(|fault| {
             self.failed.insert(log, call.epoch);

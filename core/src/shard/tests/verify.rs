@@ -104,7 +104,7 @@ fn marks_that_nobody_waits_for_any_more_are_passed_over_by_a_copy_that_begins_an
         world.tick_all();
         world.settle_but(&[other]);
         let calls = &world.hosts[&other].calls;
-        hashes += calls.iter().filter(|call| matches!(call.what, CallKind::Hash(_))).count();
+        hashes += calls.iter().filter(|call| matches!(call.what, CallKind::Hash(..))).count();
         world.step_engine(other);
     }
     assert_eq!(hashes, 0);
@@ -124,7 +124,7 @@ fn an_engine_that_hangs_is_asked_for_so_many_hashes_and_no_more() {
         world.tick_all();
     }
     let calls = &world.hosts[&owner].calls;
-    let hashes = calls.iter().filter(|call| matches!(call.what, CallKind::Hash(_))).count();
+    let hashes = calls.iter().filter(|call| matches!(call.what, CallKind::Hash(..))).count();
     assert_eq!(hashes, 8);
     // Once it answers it is asked again.
     world.settle();

@@ -440,7 +440,7 @@ impl World {
                 Some(Answer::Queried(id, host.engine.query(&transaction, &sql)))
             }
             _ if host.failed == epoch => None,
-            CallKind::Hash(mark) => Some(Answer::Hashed(mark, Ok(host.engine.hash()))),
+            CallKind::Hash(mark, _) => Some(Answer::Hashed(mark, Ok(host.engine.hash()))),
             what => Some(match carry_out(host, what, &sql) {
                 Ok(answer) => answer,
                 Err(fault) => {
@@ -613,7 +613,7 @@ fn carry_out(host: &mut Host, what: CallKind, sql: &SqlLimits) -> Result<Answer,
         CallKind::QuerySnapshot(..) | CallKind::CloseSnapshot(_) => {
             unreachable!("snapshots are tested with whole nodes")
         }
-        CallKind::Query(..) | CallKind::Hash(_) => unreachable!("answered elsewhere"),
+        CallKind::Query(..) | CallKind::Hash(..) => unreachable!("answered elsewhere"),
     })
 }
 

@@ -20,8 +20,8 @@ mod transactions;
 
 use bytes::Bytes;
 use quorate_core::engine::{
-    Effect, Engine, Executed, Outcome, Position, Reader, Rows, SqlError, SqlErrorKind, SqlLimits,
-    Statement, Transaction, Value,
+    Effect, Engine, Executed, HashScope, Outcome, Position, Reader, Rows, SqlError, SqlErrorKind,
+    SqlLimits, Statement, Transaction, Value,
 };
 use quorate_core::{Index, Term};
 use tempfile::TempDir;

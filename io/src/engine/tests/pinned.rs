@@ -109,7 +109,7 @@ fn a_file_that_older_readers_keep_behind_is_not_held() {
     copies.outcome(&["CREATE TABLE t(a)"]).unwrap();
     let path = copies.owner.path().to_owned();
     Syncer::open(&path).unwrap().sync().unwrap();
-    let view = copies.owner.view().unwrap();
+    let view = copies.owner.view(quorate_core::engine::HashScope::Full).unwrap();
     copies.outcome(&["INSERT INTO t VALUES(1)"]).unwrap();
     let behind = Pinned::open(&path).unwrap();
     assert!(behind.is_none(), "the view reads an older state");

@@ -118,7 +118,7 @@ fn a_view_is_hashed_as_it_was_while_the_writer_goes_on() {
     // Open, not committed: not part of it.
     let open = copies.owner.execute(&[transaction(&["INSERT INTO t VALUES(2)"])], &copies.limits);
     assert!(!open.unwrap().effects.is_empty());
-    let view = copies.owner.view().unwrap();
+    let view = copies.owner.view(HashScope::Full).unwrap();
     copies.owner.commit(at(2), &[]).unwrap();
     assert_ne!(copies.owner.content_hash().unwrap(), before);
     let (to, from) = std::sync::mpsc::channel();
@@ -128,7 +128,7 @@ fn a_view_is_hashed_as_it_was_while_the_writer_goes_on() {
     let hashing = hashing.unwrap();
     assert_eq!(from.recv().unwrap(), Ok(before));
     drop(hashing);
-    let now = copies.owner.view().unwrap().content_hash();
+    let now = copies.owner.view(HashScope::Full).unwrap().content_hash();
     assert_eq!(now, copies.owner.content_hash());
 }
 
@@ -140,7 +140,7 @@ fn hashing_that_nobody_waits_for_any_more_is_stopped() {
                 INSERT INTO t SELECT i FROM n";
     copies.run(&[fill]);
     let (to, from) = std::sync::mpsc::channel();
-    let view = copies.owner.view().unwrap();
+    let view = copies.owner.view(HashScope::Full).unwrap();
     let hashing = super::super::Hashing::start(view, "hashes".into(), move |hash| {
         to.send(hash).unwrap();
     });
