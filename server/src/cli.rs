@@ -432,6 +432,13 @@ It stays out of use, also after a restart, until it is taken back. Its vote stil
     },
 }
 
+/// The value of `db create --foreign-keys`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub(crate) enum ForeignKeys {
+    On,
+    Off,
+}
+
 /// `quorate db …`.
 #[derive(Subcommand, Debug)]
 pub(crate) enum Db {
@@ -446,6 +453,9 @@ Examples:
         /// Where its shards are and what its quorums are, as OrientDB writes them (JSON)
         #[arg(long, value_name = "FILE")]
         db_config: Option<PathBuf>,
+        /// Whether foreign keys are enforced; turn off for migration tools that rebuild tables
+        #[arg(long, value_enum, value_name = "on|off", default_value = "on", ignore_case = true)]
+        foreign_keys: ForeignKeys,
         #[command(flatten)]
         target: Target,
     },

@@ -7,7 +7,7 @@ use std::path::Path;
 use comfy_table::{ContentArrangement, Table, presets};
 use serde_json::Value;
 
-use crate::cli::{Db, Sql};
+use crate::cli::{Db, ForeignKeys, Sql};
 use crate::client::Client;
 use crate::commands::changed;
 use crate::configure;
@@ -15,13 +15,23 @@ use crate::exit::Failure;
 use crate::http::{Args, DatabaseRequest, DatabaseView, SqlAnswer, SqlBody};
 use crate::terminal::{self, confirm, printable};
 
+const FOREIGN_KEYS_OFF: &str = "PRAGMA foreign_keys = OFF";
+
 /// `quorate db …`.
 pub(crate) fn db(args: &Db) -> Result<(), Failure> {
     match args {
-        Db::Create { name, db_config, target } => {
+        Db::Create { name, db_config, foreign_keys, target } => {
             let config = db_config.as_deref().map(text_of).transpose()?;
             let request = DatabaseRequest::Create { name: name.clone(), config };
             let version = changed(Client::find(target)?.post("/admin/db", &request)?)?;
+            if *foreign_keys == ForeignKeys::Off {
+                disable_foreign_keys(&Client::find(target)?, name).inspect_err(|_| {
+                    eprintln!(
+                        "database {name} was created, but foreign keys may still be on; for each \
+                         shard, run: quorate sql {name}/SHARD \"{FOREIGN_KEYS_OFF}\""
+                    );
+                })?;
+            }
             println!("the database {name} is made; the configuration has version {version}");
             Ok(())
         }
@@ -48,6 +58,22 @@ pub(crate) fn db(args: &Db) -> Result<(), Failure> {
             print(&text)
         }
     }
+}
+
+/// Turns foreign keys off in every shard. The setting is part of a shard's replicated content.
+fn disable_foreign_keys(client: &Client, database: &str) -> Result<(), Failure> {
+    const TIMEOUT_SECONDS: u64 = 30;
+    let view: DatabaseView = client.get(&format!("/db/{database}"))?;
+    let body = SqlBody {
+        sql: Some(FOREIGN_KEYS_OFF.to_owned()),
+        timeout_ms: Some(TIMEOUT_SECONDS * 1000),
+        ..SqlBody::default()
+    };
+    for shard in view.shards.keys() {
+        let path = format!("/db/{database}/execute?shard={shard}");
+        client.sql::<SqlAnswer>(&path, &body, TIMEOUT_SECONDS)?;
+    }
+    Ok(())
 }
 
 /// What is in a file.

@@ -34,6 +34,7 @@ pub struct UploadFile {
     /// Until it is dropped.
     file: Option<File>,
     bytes: u64,
+    foreign_keys: bool,
 }
 
 impl UploadFile {
@@ -47,7 +48,15 @@ impl UploadFile {
         make_dir(&dir)?;
         let path = dir.join(FILE);
         let file = File::create_new(&path).map_err(|error| io_fault(&path, &error))?;
-        Ok(Self { number, dir, path, file: Some(file), bytes: 0 })
+        Ok(Self { number, dir, path, file: Some(file), bytes: 0, foreign_keys: true })
+    }
+
+    /// Sets whether foreign keys will be enforced if this is a plain SQLite file. A Quorate backup
+    /// carries its own setting.
+    #[must_use]
+    pub fn with_foreign_keys(mut self, on: bool) -> Self {
+        self.foreign_keys = on;
+        self
     }
 
     /// What it is called.
@@ -101,7 +110,7 @@ impl UploadFile {
         let file = self.file().map_err(NotAdopted::Failed)?;
         let synced = file.sync_all();
         synced.map_err(|error| NotAdopted::Failed(io_fault(&self.path, &error)))?;
-        adopt(&self.path)
+        adopt(&self.path, self.foreign_keys)
     }
 }
 

@@ -57,10 +57,11 @@ impl From<rusqlite::Error> for NotAdopted {
 
 /// Checks a database file and gives it the form of a copy, at no position. Nobody else may have it
 /// open. Afterwards it is durable, and needs no other file beside it.
+/// `foreign_keys` is the setting for a plain SQLite file, which records none.
 ///
 /// # Errors
 /// [`NotAdopted`]: what is wrong; the file may have been changed.
-pub fn adopt(path: &Path) -> Result<(), NotAdopted> {
+pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), NotAdopted> {
     check_head(path)?;
     let conn = alone(path)?;
     let encoding: String = conn.query_row("PRAGMA encoding", [], |row| row.get(0))?;
@@ -71,7 +72,7 @@ pub fn adopt(path: &Path) -> Result<(), NotAdopted> {
     }
     check_whole(&conn)?;
     check_schema(&conn)?;
-    let meta = give_meta(&conn)?;
+    let meta = give_meta(&conn, foreign_keys)?;
     conn.execute_batch("BEGIN")?;
     // Of a SQLite before 3.8.1. ANALYZE would empty it at the owner alone.
     conn.execute_batch("DROP TABLE IF EXISTS sqlite_stat3")?;
@@ -228,13 +229,13 @@ fn check_module(name: &str, sql: &str) -> Result<(), NotAdopted> {
 }
 
 /// What belongs to the copy: made if it is an ordinary database.
-fn give_meta(conn: &Connection) -> Result<Meta, NotAdopted> {
+fn give_meta(conn: &Connection, foreign_keys: bool) -> Result<Meta, NotAdopted> {
     let kind: Option<String> = conn
         .query_row("SELECT type FROM sqlite_schema WHERE name = ?1", [META], |row| row.get(0))
         .optional()?;
     if kind.is_none() {
         conn.execute_batch(&open::make_meta()).map_err(|error| broken(NOTES, &error))?;
-        return Ok(read_meta(conn)?);
+        return Ok(Meta { foreign_keys, ..read_meta(conn)? });
     }
     let format = conn.query_row(&format!("SELECT format FROM {META} WHERE id = 1"), [], |row| {
         row.get::<_, i64>(0)

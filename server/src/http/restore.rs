@@ -10,9 +10,9 @@ use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt as _;
 use quorate_core::NodeId;
 use quorate_core::configuration::MAIN;
-use quorate_core::engine::{Fault, Transaction};
+use quorate_core::engine::{Fault, Statement, Transaction, Value};
 use quorate_core::node::SqlRequest;
-use quorate_core::shard::{Reply, ShardError, SqlKind, Upload};
+use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind, Upload};
 use quorate_io::copies::UploadFile;
 use quorate_io::engine::NotAdopted;
 use serde::{Deserialize, Serialize};
@@ -59,6 +59,7 @@ pub(super) async fn restore(
         Ok(file) => file,
         Err((code, problem)) => return refuse(code, &problem),
     };
+    let file = file.with_foreign_keys(enforces_foreign_keys(&app, &database, &shard).await);
     let file = match received(file, body).await {
         Ok(file) => file,
         Err(refusal) => return refusal,
@@ -94,6 +95,24 @@ pub(super) async fn restore(
         )
         | Err(_) => failed(&app, &ShardError::OutcomeUnknown),
     }
+}
+
+/// The shard's current foreign key setting, or the default (on) if the shard does not answer: a
+/// restore must also work when no copy can be read.
+async fn enforces_foreign_keys(app: &App, database: &str, shard: &str) -> bool {
+    let request = SqlRequest {
+        database: database.to_owned(),
+        shard: Some(shard.to_owned()),
+        transaction: Transaction { statements: vec![Statement::new("PRAGMA foreign_keys")] },
+        kind: SqlKind::Read(Consistency::Linearizable),
+        timeout: Duration::from_secs(3),
+    };
+    let Ok(Reply::Done { rows, .. }) = app.handle.sql(request).await.map(|answer| answer.reply)
+    else {
+        warn!(database, shard, "foreign key setting unavailable for restore; defaulting to on");
+        return true;
+    };
+    rows.first().is_none_or(|result| result.rows != [[Value::Integer(0)]])
 }
 
 /// The file, whole and checked. What does not fit on the disk is read to its end all the same, so that

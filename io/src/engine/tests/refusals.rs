@@ -282,6 +282,6 @@ fn a_file_with_a_trigger_on_our_tables_is_not_adopted() {
     )
     .unwrap();
     drop(conn);
-    let refused = adopt(&path).unwrap_err().to_string();
+    let refused = adopt(&path, true).unwrap_err().to_string();
     assert!(refused.contains("trigger x") && refused.contains("Quorate"), "{refused}");
 }
