@@ -3,6 +3,7 @@
 //! Every test makes the network that its nodes live in and takes it away; see `quorate_tests`.
 
 mod addresses;
+mod alembic;
 mod backups;
 mod bad_input;
 mod bringing;
@@ -35,6 +36,7 @@ mod proxy;
 mod readiness;
 mod readme;
 mod refusing;
+mod replication;
 mod restoring;
 mod returning;
 mod scenarios;
