@@ -1,7 +1,7 @@
 //! Opening sockets: the listener on the first free port, and connections from allowed ports.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::ops::RangeInclusive;
 
 use socket2::SockRef;
@@ -139,6 +139,12 @@ impl Outbound {
         Self { bind, ports: config.outbound_ports.clone(), reuse }
     }
 
+    /// Whether `to` is on another host while this node is bound to loopback.
+    pub(crate) fn is_beyond_loopback(&self, to: IpAddr) -> bool {
+        // Only this host's own addresses can be bound.
+        self.bind.is_loopback() && !to.is_loopback() && UdpSocket::bind((to, 0)).is_err()
+    }
+
     /// Connects from the bound address and one of the allowed ports. `start` says with which of
     /// them to begin, so that dials at one time do not all try the same.
     ///
@@ -163,10 +169,6 @@ impl Outbound {
     async fn connect_from(&self, port: u16, to: SocketAddr) -> io::Result<TcpStream> {
         let socket = socket_for(to)?;
         let bound_ip = !self.bind.is_unspecified() && self.bind.is_ipv4() == to.is_ipv4();
-        // The kernel confines a socket that is bound to loopback; this one would be unbound.
-        if self.bind.is_loopback() && !bound_ip && !to.ip().is_loopback() {
-            return Err(io::ErrorKind::NetworkUnreachable.into());
-        }
         let unspecified = match to {
             SocketAddr::V4(_) => IpAddr::from([0_u8; 4]),
             SocketAddr::V6(_) => IpAddr::from([0_u8; 16]),

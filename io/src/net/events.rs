@@ -78,6 +78,15 @@ pub enum Trouble {
         /// This node's.
         ours: u16,
     },
+    /// A node that is bound to loopback was pointed at another host.
+    #[error(
+        "cannot connect to {peer}: this node is bound to loopback; to reach other hosts, start it \
+         with --password-file and without a loopback --bind"
+    )]
+    BeyondLoopback {
+        /// The address that was not dialled.
+        peer: SocketAddr,
+    },
     /// Two processes have one node id.
     #[error(
         "the node at {peer} has the id of this node: one data directory is a copy of the other; \

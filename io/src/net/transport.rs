@@ -265,6 +265,10 @@ fn late() -> Result<Established, HandshakeError> {
 
 /// Handles one dial, up to the end of its link.
 async fn dial(shared: Arc<Shared>, addr: SocketAddr) {
+    if shared.outbound.is_beyond_loopback(addr.ip()) {
+        shared.trouble_with(addr.ip(), Trouble::BeyondLoopback { peer: addr });
+        return shared.links.dial_failed(addr, DialError::Unreachable).await;
+    }
     let outcome = tokio::select! {
         outcome = connect(&shared, addr) => outcome,
         () = shared.stopped() => return,

@@ -50,6 +50,24 @@ fn default_nodes_form_a_cluster_without_sending_a_packet_off_the_host() {
 }
 
 #[test]
+fn a_node_on_loopback_says_why_it_cannot_reach_another_host() {
+    let lab = Lab::wired(1);
+    let config = r#"<hazelcast><network><join><multicast enabled="false"/>
+        <tcp-ip enabled="true"><member>10.77.0.2:2434</member></tcp-ip>
+        </join></network></hazelcast>"#;
+    let mut node = default_node(&lab, 1, 1);
+    node.start_with(&["--bind", "127.0.0.1", "--config", &lab.file("members.xml", config)]);
+    eventually("the node logs the reason", Duration::from_secs(30), || {
+        let log = node.log();
+        if log.contains("10.77.0.2:2434: this node is bound to loopback") {
+            Ok(())
+        } else {
+            Err(log)
+        }
+    });
+}
+
+#[test]
 fn a_password_spans_hosts_and_can_be_changed_node_by_node() {
     let lab = Lab::wired(3);
     let password = lab.file("password", "old secret\n");
