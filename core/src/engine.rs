@@ -335,6 +335,14 @@ pub enum Fault {
     },
 }
 
+impl Fault {
+    /// Whether `message` is the text of a [`Fault::Conflict`] or [`Fault::Unreadable`]. Peers report
+    /// faults as text, so this prefix is part of the protocol.
+    pub(crate) fn describes_entry(message: &str) -> bool {
+        message.starts_with("the effects of entry ")
+    }
+}
+
 /// The hash of everything in a copy that a statement could see: schema, rows, rowids, sequences.
 /// Equal on any two copies at one position, whichever executed and whichever applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

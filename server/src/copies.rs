@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{MultiProgress, ProgressBar};
 use quorate_core::SyncStart;
-use quorate_core::node::CopyOrder;
+use quorate_core::node::{CopyOrder, StuckShard};
 use tempfile::NamedTempFile;
 
 use crate::cli::{Backup, Sync};
@@ -219,7 +219,9 @@ pub(crate) fn backup(args: &Backup) -> Result<(), Failure> {
         // Whoever does not take what is said wants the other files all the same.
         let _ =
             writeln!(io::stdout(), "{database}/{shard} as of entry {lsn}: {bytes} bytes in {file}");
-        if may_lack_writes {
+        if may_lack_writes && let Some(stuck) = stuck_shard(&client, database, shard) {
+            eprintln!("warning: {file} lacks the writes committed after entry {lsn}. {stuck}");
+        } else if may_lack_writes {
             eprintln!(
                 "warning: {file} may lack the newest writes: the servers that can tell did not answer, so \
                  this is what {} holds. Back up again once `quorate status` shows a quorum",
@@ -228,6 +230,11 @@ pub(crate) fn backup(args: &Backup) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// Asks the node whether a shard is stuck. Only used for messages, so errors are ignored.
+pub(crate) fn stuck_shard(client: &Client, database: &str, shard: &str) -> Option<StuckShard> {
+    StuckShard::find(&client.get::<StatusView>("/status").ok()?.stuck, database, shard)
 }
 
 /// `demo.sqlite` of the shard `usa` is `demo-usa.sqlite`.

@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 use quorate_core::configuration::MAIN;
+use quorate_core::node::StuckShard;
 
 use crate::cli::Restore;
 use crate::client::Client;
+use crate::copies::stuck_shard;
 use crate::databases::{named, pretty, print};
 use crate::exit::Failure;
 use crate::http::{DatabaseView, Restored};
@@ -30,6 +32,9 @@ pub(crate) fn restore(args: &Restore) -> Result<(), Failure> {
         return Err(Failure::Refused(problem));
     }
     if !args.yes {
+        if let Some(stuck) = stuck_shard(&client, database, shard) {
+            eprintln!("warning: {stuck}");
+        }
         let question = format!(
             "all content of {database}/{shard} is replaced, on every server, by that of {}; what is \
              written until then goes with it. Do it?",
@@ -52,12 +57,25 @@ pub(crate) fn restore(args: &Restore) -> Result<(), Failure> {
     if args.json {
         return print(&pretty(&done)?);
     }
-    let Restored { shard, lsn, bytes } = done;
+    let Restored { shard, lsn, bytes, recovered_from } = done;
+    let lost = recovered_from.map(|stuck| loss_report(&stuck, lsn)).unwrap_or_default();
     print(&format!(
         "{database}/{shard} holds the {bytes} bytes of {} as of entry {lsn}. What it held before is in \
-         backup/databases in the data directory of each server\n",
+         backup/databases in the data directory of each server\n{lost}",
         args.file.display()
     ))
+}
+
+/// Describes the committed entries that the restore at entry `lsn` discarded.
+fn loss_report(stuck: &StuckShard, lsn: u64) -> String {
+    let (first, last) = (stuck.applied.next(), lsn.saturating_sub(1));
+    let count = stuck.unapplied_write_entries.map(|count| format!(" ({count} with writes)"));
+    format!(
+        "LOST: committed entries {first} to {last}{} were discarded without being applied. Their \
+         writes may have been acknowledged to clients. Cause: {}\n",
+        count.unwrap_or_default(),
+        stuck.reason
+    )
 }
 
 /// The file, as far as can be seen from its beginning and its neighbours.

@@ -255,6 +255,7 @@ fn reasons(view: &StatusView) -> Vec<String> {
         let told = |of: &Unserved| format!("UNSERVED: {}/{}: {}.", of.database, of.shard, of.why);
         reasons.extend(view.unserved.iter().map(told));
     }
+    reasons.extend(view.stuck.iter().map(|stuck| format!("STUCK: {stuck}.")));
     reasons.extend(view.copies.iter().filter_map(copy));
     reasons.extend(view.warnings.iter().cloned());
     reasons

@@ -9,7 +9,7 @@ use quorate_core::configuration::{
     Configuration, CopyStatus, Registration, Role, Server, ServerStatus, ShardRef,
 };
 use quorate_core::copies::CopyReport;
-use quorate_core::node::{BootstrapBlocker, SeedSource};
+use quorate_core::node::{BootstrapBlocker, SeedSource, StuckShard};
 use quorate_core::{Counters, LogId, NoQuorum, NodeId, Protocol, State, Status};
 use quorate_io::runtime::Layout;
 use serde::{Deserialize, Serialize};
@@ -75,6 +75,9 @@ pub(crate) struct StatusView {
     /// The shards that nobody can serve, for no server that is there has a copy of them.
     #[serde(default)]
     pub(crate) unserved: Vec<Unserved>,
+    /// Shards where no reachable copy can apply the log.
+    #[serde(default)]
+    pub(crate) stuck: Vec<StuckShard>,
     /// What was dropped and refused since the start.
     pub(crate) counters: CountersView,
     /// What an operator should do something about.
@@ -216,6 +219,8 @@ impl StatusView {
     /// From what core says, with the warnings of the process around it.
     pub(crate) fn new(status: &Status, warnings: Vec<String>) -> Self {
         let configuration = status.configuration.as_deref();
+        let mut unserved = configuration.map(unserved).unwrap_or_default();
+        unserved.retain(|of| StuckShard::find(&status.stuck, &of.database, &of.shard).is_none());
         Self {
             node: status.node.to_string(),
             name: status.name.clone(),
@@ -245,7 +250,8 @@ impl StatusView {
             copies: configuration
                 .map(|c| unwhole(c, &status.copies, &status.unreachable))
                 .unwrap_or_default(),
-            unserved: configuration.map(unserved).unwrap_or_default(),
+            unserved,
+            stuck: status.stuck.clone(),
             counters: status.counters.into(),
             warnings,
             gathered: Gathered::default(),

@@ -9,8 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::seeds::{BootstrapBlocker, SeedSource};
-use super::{LocalAccess, LocalPeers, OwnCopy};
+use super::{BootstrapBlocker, LocalAccess, LocalPeers, OwnCopy, SeedSource, StuckShard};
 use crate::configuration::{
     Addresses, ConfigCommand, Configuration, Defaults, Registration, Rejection, Role,
 };
@@ -791,6 +790,8 @@ pub struct Status {
     pub copies: Vec<(LogId, NodeId, CopyReport)>,
     /// Of its own copies, by log: which is live, and whether another is to take its place.
     pub own_copies: BTreeMap<LogId, OwnCopy>,
+    /// Shards that need an operator because no reachable copy can apply the log.
+    pub stuck: Vec<StuckShard>,
     /// What was dropped and refused so far.
     pub counters: Counters,
 }

@@ -127,6 +127,11 @@ impl Copies {
         self.reports.get(&(log, node))
     }
 
+    /// The latest reports of other servers about one shard.
+    pub(super) fn reports_for(&self, log: LogId) -> impl Iterator<Item = &CopyReport> {
+        self.reports.range((log, NodeId(0))..=(log, NodeId(u128::MAX))).map(|(_, report)| report)
+    }
+
     /// What is known of the copies of servers that are gone is of no use any more.
     pub(super) fn keep_servers(&mut self, is_server: impl Fn(&NodeId) -> bool) {
         self.reports.retain(|(_, node), _| is_server(node));

@@ -39,6 +39,7 @@ mod settle;
 mod shards;
 mod shown;
 mod sql;
+mod stuck;
 #[cfg(test)]
 mod tests;
 mod twin;
@@ -68,6 +69,7 @@ pub use local_peers::{LocalAccess, LocalPeers};
 pub use orders::{CopyOrder, OwnCopy};
 use persist::Then;
 pub use readiness::{NotReady, ReadyFor};
+pub use stuck::StuckShard;
 
 /// One node of a cluster. See the crate's documentation for the contract.
 #[derive(Debug)]

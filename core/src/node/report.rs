@@ -242,6 +242,7 @@ impl Node {
             commit: raft.map(|r| r.commit().0).unwrap_or_default(),
             copies: self.known_copies(|_| true),
             own_copies: self.own_copies(),
+            stuck: self.stuck_shards(),
             counters: super::Counters {
                 campaigns: raft.map(|r| r.campaigns()).unwrap_or_default(),
                 ..self.counters

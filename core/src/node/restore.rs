@@ -104,6 +104,8 @@ impl Node {
                     held.log().membership().voters().into_iter().filter(active).collect();
                 if self.restores.running.contains_key(&log) {
                     Some(ShardError::Restoring)
+                } else if held.is_ahead_of_log() {
+                    held.lack().map(ShardError::Unavailable)
                 } else if !held.are_enough(&reached) {
                     let voters = held.log().membership().voters();
                     let (count, needed) = (voters.len(), voters.len() / 2 + 1);
@@ -170,6 +172,9 @@ impl Node {
 
     fn drive_restore(&mut self, log: LogId) {
         let Some(running) = self.restores.running.get(&log) else { return };
+        if let Some(shard) = self.shards.touch(log) {
+            shard.defer_handover(self.now);
+        }
         match running.put {
             true => self.follow_restore(log),
             false => self.gather_stages(log),
@@ -420,6 +425,9 @@ impl Node {
         self.restores.staging.remove(&log);
         if failed.is_none() {
             self.restores.staged.insert(log, stage);
+            if let Some(shard) = self.shards.touch(log) {
+                shard.expect_restore(stage);
+            }
         }
         self.tell_staged(leader, log, stage, failed);
     }

@@ -259,6 +259,10 @@ impl Node {
             self.settle_sql(id, reply);
             return;
         }
+        if let Some(error) = self.stuck_error(log, kind) {
+            self.settle_sql(id, Reply::Failed(error));
+            return;
+        }
         // A copy that does not come to what was seen in a while leaves it to others.
         let deadline = match kind {
             SqlKind::Read(Consistency::AtLeast(_)) if !passed_on => {

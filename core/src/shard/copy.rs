@@ -90,7 +90,7 @@ impl Shard {
 
     /// The first entry from which this node can bring a copy up: where its log begins, or else where the
     /// content was last replaced by that of a file, which is gone since.
-    fn leads_up_from(&self) -> Index {
+    pub(super) fn leads_up_from(&self) -> Index {
         self.raft.snapshot().index.max(self.restore.done)
     }
 
@@ -142,6 +142,7 @@ impl Shard {
         self.awaits_copy = false;
         self.fails_anew();
         self.forget_damage();
+        self.recovery.reset();
         self.follow.epoch += 1;
         self.abandon_orders();
         self.copy = CopyState::Swapping(Swap { generation, recorded_by: None });

@@ -299,12 +299,15 @@ impl Shard {
                 self.restore.at_least = index;
                 self.break_copy(Fault::Unreadable { at, reason });
             }
+            Some(Err(Unreadable { index })) if self.broken().is_some() => {
+                self.recovery.skip_unreadable(index);
+            }
             Some(Err(_)) | None => {}
         }
     }
 
     /// The payload of a committed entry; `None` if it is not in memory.
-    fn payload(&mut self, index: Index) -> Option<Payload> {
+    pub(super) fn payload(&mut self, index: Index) -> Option<Payload> {
         if let Some(entry) = self.raft.entry(index) {
             self.follow.fetched.clear();
             return Some(entry.payload.clone());
@@ -375,7 +378,8 @@ impl Shard {
                     return true;
                 }
             };
-            if !apply.is_empty() && bytes + effects.len() > limits.apply_bytes_max {
+            let full = bytes + effects.len() > limits.apply_bytes_max;
+            if !apply.is_empty() && (full || self.recovery.starts_batch(index)) {
                 break;
             }
             // Another entry in its place: what is open will never be one.
@@ -459,8 +463,10 @@ impl Shard {
             let now = self.now;
             self.ails.get_or_insert_with(|| (now, fault.clone())).1 = fault.clone();
         }
+        let retry = self.record_apply_failure(&fault);
         self.abandon_orders();
         match fault {
+            _ if retry => self.copy = CopyState::Closed { until: self.now },
             Fault::Full(_) | Fault::Io(_) | Fault::Misuse { .. } => {
                 self.copy = CopyState::Closed { until: self.now + wait };
             }

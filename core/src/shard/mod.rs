@@ -31,6 +31,7 @@ mod follow;
 mod interactive;
 mod name;
 mod reads;
+mod recovery;
 mod restore;
 mod retain;
 mod seal;
@@ -109,6 +110,7 @@ pub struct Shard {
     retain: retain::Retain,
     reads: reads::Reads,
     restore: restore::Restore,
+    recovery: recovery::Recovery,
     sessions: session::Sessions,
     verify: verify::Verify,
     calls: VecDeque<Call>,
@@ -161,6 +163,7 @@ impl Shard {
             retain,
             reads: reads::Reads::default(),
             restore: restore::Restore::default(),
+            recovery: recovery::Recovery::default(),
             sessions: session::Sessions::default(),
             verify: verify::Verify::default(),
             calls: VecDeque::new(),
@@ -444,6 +447,7 @@ impl Shard {
         self.watch_office();
         self.catch_up.observe(&self.raft);
         self.follow_log();
+        self.seek_restore();
         self.resolve();
         self.put_wanted();
         self.drive_interactive();
@@ -525,6 +529,7 @@ impl Shard {
         let patience = self.limits.patience;
         let successor = match self.terms.preferred {
             Some(node) if node != me && self.raft.is_caught_up(now, node) => Some(node),
+            _ if self.recovery.defers_handover(now) => None,
             _ if lame(patience * 2) => self.raft.best_successor(now, |_| true),
             _ => None,
         };

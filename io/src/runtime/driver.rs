@@ -450,8 +450,8 @@ impl Runtime {
                 None
             }
             Ask::Upload { database, shard, answer } => {
-                match self.held(&database, &shard) {
-                    Ok((log, _)) => self.copies.upload(log, answer),
+                match self.log_of(&database, &shard) {
+                    Ok(log) => self.copies.upload(log, answer),
                     Err(why) => {
                         let _ = answer.send(Err(why));
                     }
@@ -469,8 +469,7 @@ impl Runtime {
         }
     }
 
-    /// The node's own copy of a shard, if it can be used now.
-    fn held(&self, database: &str, shard: &str) -> Result<(LogId, Generation), NoSnapshot> {
+    fn log_of(&self, database: &str, shard: &str) -> Result<LogId, NoSnapshot> {
         let found = self
             .node
             .configuration()
@@ -479,8 +478,13 @@ impl Runtime {
             let (database, shard) = (database.to_owned(), shard.to_owned());
             return Err(NoSnapshot::Unknown { database, shard });
         };
-        let copy = self.node.shard(log).filter(|copy| copy.is_open());
-        let live = copy.and_then(|copy| copy.generation()).ok_or(NoSnapshot::NotHere)?;
+        Ok(log)
+    }
+
+    /// The local copy of a shard, if it can be backed up now.
+    fn held(&self, database: &str, shard: &str) -> Result<(LogId, Generation), NoSnapshot> {
+        let log = self.log_of(database, shard)?;
+        let live = self.node.backup_source(log).ok_or(NoSnapshot::NotHere)?;
         Ok((log, live))
     }
 

@@ -180,8 +180,8 @@ impl Handle {
         answered.await.map_err(|_| Stopped)
     }
 
-    /// A place for a file that is to become the content of a shard by [`SqlKind::Restore`]. The node must
-    /// hold a copy of the shard. The file is removed when it is dropped.
+    /// A place for a file that is to become the content of a shard by [`SqlKind::Restore`]. The node need
+    /// not hold a copy of the shard. The file is removed when it is dropped.
     ///
     /// [`SqlKind::Restore`]: quorate_core::shard::SqlKind::Restore
     ///

@@ -11,7 +11,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use quorate_core::configuration::{Configuration, MAIN};
 use quorate_core::copies::{CopyReport, CopyState};
-use quorate_core::engine::{Statement, Transaction};
+use quorate_core::engine::{Position, Statement, Transaction};
 use quorate_core::node::{CopyOrder, SqlRequest};
 use quorate_core::shard::{Consistency, Reply as SqlReply, SqlKind};
 use quorate_core::{Command, CommandError, Generation, LogId, NodeId, Reply, Status, SyncStart};
@@ -219,12 +219,13 @@ pub(super) async fn backup(
     let not_given = |code, problem: &str| {
         refuse(code, &format!("{problem}{}", holders(&app, &database, &shard)))
     };
-    let may_lack_writes = !catch_up(&app, &database, &shard).await;
+    let newest = catch_up(&app, &database, &shard).await;
     let snapshot = match of_copy(app.handle.snapshot(&database, &shard).await) {
         Ok(snapshot) => snapshot,
         Err((code, problem)) => return not_given(code, &problem),
     };
     let (lsn, bytes) = (snapshot.position().index.0, snapshot.bytes());
+    let may_lack_writes = newest.is_none_or(|newest| lsn < newest.index.0);
     if lsn == 0 && may_lack_writes {
         // As a server has it that has lost its disk. It must not take the place of a good backup.
         let problem =
@@ -252,8 +253,8 @@ fn holders(app: &App, database: &str, shard: &str) -> String {
 
 /// Waits until the node's own copy holds all that was acknowledged before, through whatever node. Where
 /// nobody can tell, or it takes too long, the copy is backed up as it is, for that may be all there is;
-/// the answer names its last entry. Whether it does hold all.
-async fn catch_up(app: &App, database: &str, shard: &str) -> bool {
+/// the answer names its last entry. Returns the latest acknowledged position, if known.
+async fn catch_up(app: &App, database: &str, shard: &str) -> Option<Position> {
     let read = |consistency| SqlRequest {
         database: database.to_owned(),
         shard: Some(shard.to_owned()),
@@ -265,10 +266,10 @@ async fn catch_up(app: &App, database: &str, shard: &str) -> bool {
         SqlReply::Done { at, .. } => Some(at),
         _ => None,
     };
-    match at(Consistency::Linearizable).await {
-        Some(newest) => at(Consistency::AtLeast(newest)).await.is_some(),
-        None => false,
-    }
+    let newest = at(Consistency::Linearizable).await?;
+    // Another server may answer this read, so the caller checks the position of the snapshot.
+    at(Consistency::AtLeast(newest)).await;
+    Some(newest)
 }
 
 /// The file, part by part.

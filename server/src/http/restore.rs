@@ -11,7 +11,7 @@ use futures_util::StreamExt as _;
 use quorate_core::NodeId;
 use quorate_core::configuration::MAIN;
 use quorate_core::engine::{Fault, Statement, Transaction, Value};
-use quorate_core::node::SqlRequest;
+use quorate_core::node::{SqlRequest, StuckShard};
 use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind, Upload};
 use quorate_io::copies::UploadFile;
 use quorate_io::engine::NotAdopted;
@@ -46,6 +46,9 @@ pub(crate) struct Restored {
     pub(crate) lsn: u64,
     /// How long the file was.
     pub(crate) bytes: u64,
+    /// Set if the shard was stuck: the entries between its `applied` and `lsn` were discarded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) recovered_from: Option<StuckShard>,
 }
 
 pub(super) async fn restore(
@@ -75,13 +78,19 @@ pub(super) async fn restore(
         kind: SqlKind::Restore(Upload { node: NodeId(0), number }),
         timeout,
     };
+    let stuck = app.handle.status().await.map(|status| status.stuck).unwrap_or_default();
+    let recovered_from = StuckShard::find(&stuck, &database, &shard);
     let answered = app.handle.sql(request).await.map(|answer| answer.reply);
     drop(file);
     match answered {
         Ok(Reply::Done { at, .. }) => {
             let lsn = at.index.0;
             info!(database, shard, lsn, "the content of a shard was replaced");
-            Json(Restored { shard, lsn, bytes }).into_response()
+            if let Some(StuckShard { applied, reason, .. }) = &recovered_from {
+                let (first, last) = (applied.next().0, at.index.previous().0);
+                warn!(database, shard, first, last, reason, "restore discarded unapplied entries");
+            }
+            Json(Restored { shard, lsn, bytes, recovered_from }).into_response()
         }
         Ok(Reply::Failed(error)) => {
             warn!(database, shard, %error, "the content of a shard was not replaced for certain");

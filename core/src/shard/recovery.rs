@@ -1,0 +1,152 @@
+//! Recovery of a copy that cannot apply its log.
+//!
+//! A failed entry is never skipped automatically. The copy stops immediately before it, so a backup
+//! contains every earlier write. Normally a snapshot from another server then replaces the copy.
+//! If all copies have failed, the only way forward is an operator's restore. The result of a restore
+//! entry does not depend on earlier entries, so a broken copy searches the committed log for one and
+//! resumes there.
+//!
+//! A staged file must not be installed twice: after the first time it may be a hard link to the
+//! live copy. A restore entry is therefore eligible only if it follows an entry that failed to
+//! apply, or if this process staged its file and has not installed it yet.
+
+use std::time::Duration;
+
+use super::entry::{self, Content};
+use super::follow::Order;
+use super::{Shard, StageId};
+use crate::engine::{Fault, Position};
+use crate::ids::Index;
+use crate::raft::Payload;
+use crate::time::Time;
+
+/// How long one call of [`Shard::defer_handover`] lasts.
+const HANDOVER_DELAY: Duration = Duration::from_secs(1);
+
+/// Progress of the search for a restore entry. Rebuilt by replay after a restart.
+#[derive(Default, Debug)]
+pub(super) struct Recovery {
+    /// An entry that failed inside a batch. It starts a new batch on the next attempt.
+    batch_boundary: Option<Index>,
+    /// The entry that the copy failed to apply.
+    failed_entry: Option<Index>,
+    /// The file most recently staged by this process, and the commit index at that time.
+    staged: Option<(StageId, Index)>,
+    /// The last entry examined.
+    scanned: Index,
+    /// The number of examined entries that contain writes.
+    write_entries: u64,
+    /// A leader with a broken copy keeps its leadership until this time.
+    lead_until: Time,
+}
+
+impl Recovery {
+    pub(super) fn starts_batch(&self, index: Index) -> bool {
+        self.batch_boundary == Some(index)
+    }
+
+    pub(super) fn defers_handover(&self, now: Time) -> bool {
+        now < self.lead_until
+    }
+
+    /// Continues the search after an entry that cannot be read from disk.
+    pub(super) fn skip_unreadable(&mut self, index: Index) {
+        self.scanned = self.scanned.max(index);
+    }
+
+    /// Forgets the failure because the copy is being replaced.
+    pub(super) fn reset(&mut self) {
+        *self = Self { staged: self.staged, lead_until: self.lead_until, ..Self::default() };
+    }
+
+    /// The index after which the search continues, or `None` if no entry can be eligible.
+    fn cursor(&self) -> Option<Index> {
+        let start = self.failed_entry.or(self.staged.map(|(_, commit)| commit))?;
+        Some(start.max(self.scanned))
+    }
+
+    fn is_eligible(&self, stage: StageId) -> bool {
+        self.failed_entry.is_some() || self.staged.is_some_and(|(staged, _)| staged == stage)
+    }
+}
+
+impl Shard {
+    /// Records that the file for a restore is now durable on this server.
+    pub fn expect_restore(&mut self, stage: StageId) {
+        self.recovery.staged = Some((stage, self.raft.commit()));
+    }
+
+    /// Keeps a leader with a broken copy in office while it runs a restore. Broken copies otherwise
+    /// pass leadership around, and each new term restarts the file transfer.
+    pub fn defer_handover(&mut self, now: Time) {
+        if self.broken().is_some() {
+            self.recovery.lead_until = now + HANDOVER_DELAY;
+        }
+    }
+
+    /// Whether the database file contains entries that the log has lost. A restore entry would
+    /// reuse one of their positions.
+    #[must_use]
+    pub fn is_ahead_of_log(&self) -> bool {
+        self.restore.at_least > self.raft.last_index()
+    }
+
+    /// The number of committed entries with writes from the failed entry onwards. `None` if no
+    /// entry has failed or the count is incomplete.
+    #[must_use]
+    pub fn unapplied_write_entries(&self) -> Option<u64> {
+        self.recovery.failed_entry?;
+        (self.recovery.cursor()? >= self.raft.commit()).then_some(self.recovery.write_entries)
+    }
+
+    /// Records an entry that the engine rejected. Returns true if earlier entries were rolled back
+    /// with it, in which case the copy must be reopened to apply them.
+    pub(super) fn record_apply_failure(&mut self, fault: &Fault) -> bool {
+        let (Fault::Conflict { at, .. } | Fault::Unreadable { at, .. }) = fault else {
+            return false;
+        };
+        if !matches!(self.follow.orders.front(), Some(Order::Apply { .. })) {
+            return false;
+        }
+        if at.index > self.follow.applied.next() && !self.recovery.starts_batch(at.index) {
+            self.recovery.batch_boundary = Some(at.index);
+            return true;
+        }
+        self.recovery.reset();
+        self.recovery.failed_entry = Some(at.index);
+        self.recovery.write_entries = 1;
+        // Any entries between the last applied one and the failed one have no content.
+        self.follow.applied = self.follow.applied.max(at.index.previous());
+        false
+    }
+
+    /// Moves a broken copy to the next eligible restore entry, if one is committed.
+    pub(super) fn seek_restore(&mut self) {
+        if self.broken().is_none() || self.raft.abstains() {
+            return;
+        }
+        let Some(cursor) = self.recovery.cursor() else { return };
+        let passed = self.follow.applied.max(self.leads_up_from()).max(self.restore.at_least);
+        let mut index = cursor.max(passed).next();
+        while let Some(term) = self.term_of(index) {
+            let content = match self.payload(index) {
+                Some(Payload::Data(data)) => entry::decode(&data),
+                Some(_) => None,
+                None => return self.raft.fetch(index, self.limits.apply_bytes_max),
+            };
+            match content {
+                Some(Content::Restore(stage)) if self.recovery.is_eligible(stage) => {
+                    // The write fault belongs to the file that is being replaced.
+                    self.ails = None;
+                    return self.come_to_restore(Position { index, term }, stage);
+                }
+                Some(Content::Effects(_, effects)) if !effects.is_empty() => {
+                    self.recovery.write_entries += 1;
+                }
+                _ => {}
+            }
+            self.recovery.scanned = index;
+            index = index.next();
+        }
+    }
+}
