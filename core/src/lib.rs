@@ -77,7 +77,7 @@ pub use node::{
     Command, CommandError, Counters, DialError, Event, Input, NoQuorum, Node, NodeConfig, Output,
     Reply, State, Status, StopReason, SyncStart, Timings,
 };
-pub use protocol::Protocol;
+pub use protocol::{Protocol, SqliteVersion};
 pub use raft::Limits;
 pub use recover::{RecoverError, Recovery, recover_unsafe};
 pub use storage::{HardState, Identity, OnDisk, Recovered, RecoveredLog, StorageOp, Window};

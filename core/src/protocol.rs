@@ -32,6 +32,8 @@ impl Protocol {
     pub const SNAPSHOT_READS: Self = Self(4);
     /// Content hashes cover STORED generated columns: [`crate::engine::HashScope::Full`].
     pub const STORED_HASH: Self = Self(4);
+    /// Peers report their SQLite versions: [`crate::wire::Packet::SqliteVersions`].
+    pub const SQLITE_VERSIONS: Self = Self(4);
     /// That of this release.
     pub const NEWEST: Self = Self(4);
 }
@@ -39,5 +41,20 @@ impl Protocol {
 impl fmt::Display for Protocol {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
+    }
+}
+
+/// A version of SQLite, encoded like `SQLITE_VERSION_NUMBER`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SqliteVersion(pub u32);
+
+impl SqliteVersion {
+    /// The version bundled with releases before [`Protocol::SQLITE_VERSIONS`].
+    pub const UNREPORTED: Self = Self(3_054_001);
+}
+
+impl fmt::Display for SqliteVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}.{}", self.0 / 1_000_000, self.0 / 1_000 % 1_000, self.0 % 1_000)
     }
 }

@@ -21,6 +21,7 @@ use crate::engine::Transaction;
 use crate::ids::{ClusterId, ConfigVersion, Index, LogId, NodeId, Start, Term};
 use crate::measures::Measures;
 use crate::node::LocalPeers;
+use crate::protocol::SqliteVersion;
 use crate::raft::{Body, Message, Promise, size_of_entry};
 use crate::shard::{Hashed, Mark, Reply, SqlKind};
 pub use kind::PacketKind;
@@ -41,6 +42,9 @@ pub const LOGS_MAX: usize = 256;
 
 /// The most reports in one [`Packet::Copies`].
 pub const COPIES_MAX: usize = 256;
+
+/// The most reports in one [`Packet::SqliteVersions`].
+pub const VERSIONS_MAX: usize = 256;
 
 /// What is sent on an authenticated link. The sender's [`NodeId`] is known from the handshake.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -172,6 +176,19 @@ pub enum Packet {
     },
     /// The members that run on the same host as both sender and receiver.
     LocalPeers(LocalPeers),
+    /// The SQLite versions of the sender and the servers it knows. Precedes [`Packet::Welcome`].
+    SqliteVersions(Vec<VersionReport>),
+}
+
+/// The SQLite version that a server ran at one of its starts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct VersionReport {
+    /// The server.
+    pub node: NodeId,
+    /// The [`Start::number`] of the process, which orders reports about one server.
+    pub start: u64,
+    /// Its SQLite version.
+    pub version: SqliteVersion,
 }
 
 /// How long ago the sender heard from a node.
@@ -411,6 +428,7 @@ pub fn decode_packet(bytes: &[u8]) -> Result<Packet, WireError> {
         Packet::Logs { messages, .. } => messages.len() <= LOGS_MAX,
         Packet::Copies { copies, .. } => copies.len() <= COPIES_MAX,
         Packet::Promised { logs, .. } => logs.len() <= LOGS_MAX,
+        Packet::SqliteVersions(reports) => reports.len() <= VERSIONS_MAX,
         Packet::Hello(hello) => hello.name.len() <= 64,
         Packet::Measured { measures, .. } => measures.fits(),
         Packet::Request { request: Request::Dissolve { addresses, .. }, .. } => {

@@ -20,7 +20,7 @@ use crate::ids::{
     Start, Term,
 };
 use crate::measures::{Measures, NoMeasures, Traffic};
-use crate::protocol::Protocol;
+use crate::protocol::{Protocol, SqliteVersion};
 use crate::raft::{Entry, Limits, LogRead, ReadId, Unreadable};
 use crate::shard::{Answer, Call, Reply as SqlReply, ShardId, ShardLimits, SqlKind, TransactionId};
 use crate::storage::StorageOp;
@@ -108,6 +108,8 @@ pub struct NodeConfig {
     pub shards: Option<ShardLimits>,
     /// What it speaks: [`Protocol::NEWEST`], unless it is to behave as an older release does.
     pub protocol: Protocol,
+    /// The SQLite version that its engines use.
+    pub sqlite_version: SqliteVersion,
     /// Where it is to bring the databases of the node that it follows, if it does
     /// ([`StopReason::Dissolved`]): another cluster may keep names for it of a time when it had fewer. With
     /// `None` it goes to any.
@@ -836,6 +838,7 @@ impl NodeConfig {
             limits: Limits::default(),
             shards: None,
             protocol: Protocol::NEWEST,
+            sqlite_version: SqliteVersion::UNREPORTED,
             brings_to: None,
         }
     }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
 use super::persist::Then;
+use super::sqlite_versions::SqliteVersions;
 use super::{Event, Node, Output, StopReason};
 use crate::configuration::Addresses;
 use crate::faults::{self, Fault};
@@ -69,6 +70,7 @@ pub(super) struct Links {
     speaking: BTreeMap<NodeId, LinkId>,
     /// To processes that run with this node's own id, and since when: see `twin`.
     pub twins: BTreeMap<LinkId, Time>,
+    pub sqlite_versions: SqliteVersions,
 }
 
 impl Links {
@@ -381,6 +383,7 @@ impl Node {
         link.accepted = true;
         self.links.note(peer);
         self.send_promises(id, peer);
+        self.exchange_sqlite_versions(id, peer, start);
         self.send_packet(id, &Packet::Welcome { start });
         self.maybe_usable(id);
     }

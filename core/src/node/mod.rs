@@ -39,6 +39,7 @@ mod settle;
 mod shards;
 mod shown;
 mod sql;
+mod sqlite_versions;
 mod stuck;
 #[cfg(test)]
 mod tests;
@@ -387,6 +388,7 @@ impl Node {
             Packet::Welcome { start } => self.on_welcome(link, start),
             Packet::Stale(reason) => self.on_stale(link, reason),
             Packet::Promised { cluster, logs } => self.on_promised(link, cluster, &logs),
+            Packet::SqliteVersions(reports) => self.on_sqlite_versions(peer, &reports),
             // All else only from a peer whose start is remembered here.
             _ if !accepted => self.counters.messages_dropped += 1,
             Packet::Info(info) => {

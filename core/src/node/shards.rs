@@ -299,6 +299,7 @@ impl Node {
             online: shard.shard.copies.get(&self.id()) == Some(&CopyStatus::Online),
             static_owner: self.static_owner_of(shard),
             shards_here: self.shards.all.len(),
+            ddl_refusal: self.ddl_refusal(shard),
         }
     }
 

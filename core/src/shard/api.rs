@@ -53,6 +53,8 @@ pub struct Terms {
     pub static_owner: Option<StaticOwner>,
     /// How many shards have a copy here: their logs share one disk.
     pub shards_here: usize,
+    /// If set, DDL statements fail with this message.
+    pub ddl_refusal: Option<String>,
 }
 
 /// A transaction that writes, or may.

@@ -293,6 +293,7 @@ impl Shard {
             return;
         };
         let Stepped { rows, error, lost } = stepped;
+        let error = error.or(self.writer.schema_gate.take_error(id));
         match error {
             Some(error) if lost => self.end_interactive(&format!("SQLite has undone it: {error}")),
             error => {
@@ -316,6 +317,8 @@ impl Shard {
                 Some(Asked::Step(Step { id, of, transaction, deadline })) => {
                     open.running = Some(Running::Step(id, deadline));
                     self.follow.orders.push_back(Order::Step(of, id));
+                    let refusal = self.terms.ddl_refusal.as_deref();
+                    let transaction = self.writer.schema_gate.filter_step(id, transaction, refusal);
                     self.call(CallKind::Step(transaction));
                 }
                 Some(Asked::Finish(write)) => self.start_finish(write),

@@ -34,6 +34,7 @@ mod reads;
 mod recovery;
 mod restore;
 mod retain;
+mod schema_gate;
 mod seal;
 mod session;
 mod silence;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::follow::Order;
 use super::interactive::{Interactive, Past};
+use super::schema_gate::SchemaGate;
 use super::session::{Judgement, Records};
 use super::{CallKind, CopyState, Delivery, RequestId, Shard, ShardError, Write, entry};
 use crate::engine::{Executed, Outcome, Position, Rows, SqlError, SqlErrorKind, SqlLimits};
@@ -87,6 +88,7 @@ pub(super) struct Writer {
     pub past: Past,
     /// A hand-over waits for the interactive transaction.
     pub hands_over: bool,
+    pub schema_gate: SchemaGate,
     /// The log's time when this term began here, and when that was.
     clock: Option<(Term, u64, Time)>,
 }
@@ -150,7 +152,8 @@ impl Shard {
             self.begin_next();
             return;
         }
-        let batch = writes.iter().map(|write| write.transaction.clone()).collect();
+        let batch =
+            self.writer.schema_gate.filter_batch(&writes, self.terms.ddl_refusal.as_deref());
         let (term, limits) = (self.raft.term(), self.sql_limits(&writes));
         self.follow.orders.push_back(Order::Execute { writes, term, time });
         self.call(CallKind::Execute(batch, limits));
@@ -293,7 +296,8 @@ impl Shard {
             unreachable!("calls are answered in order");
         };
         let given_up = writes.is_empty();
-        let Executed { outcomes, effects } = executed;
+        let Executed { mut outcomes, effects } = executed;
+        self.writer.schema_gate.merge_errors(&writes, &mut outcomes);
         let taken = outcomes.len().min(writes.len());
         self.requeue(writes.split_off(taken));
         let deposed = term != self.raft.term() || !self.raft.is_leader();

@@ -93,7 +93,7 @@ impl PacketKind {
         // An enum is encoded as its variant's number, below 128 in one byte.
         let Some((variant, rest)) = bytes.split_first() else { return Self::Unknown };
         match variant {
-            0..=3 | 18 | 19 => Self::Links,
+            0..=3 | 18..=20 => Self::Links,
             4 => Self::of_log(rest),
             5 => Self::Alive,
             6 | 7 => Self::Requests,
@@ -135,6 +135,7 @@ impl Packet {
             Self::Document(_) => Protocol::DOCUMENT,
             Self::Promised { .. } => Protocol::PROMISED,
             Self::LocalPeers(_) => Protocol::SAFE_DEFAULTS,
+            Self::SqliteVersions(_) => Protocol::SQLITE_VERSIONS,
             _ => Protocol::FIRST,
         }
     }
@@ -148,6 +149,7 @@ impl Packet {
             | Self::Stale(_)
             | Self::Info(_)
             | Self::LocalPeers(_)
+            | Self::SqliteVersions(_)
             | Self::Promised { .. } => PacketKind::Links,
             Self::Raft { message, .. } => match &message.body {
                 Body::PreVote { .. }

@@ -473,3 +473,9 @@ impl Engine for SqliteEngine {
         hash::content(&self.viewer)
     }
 }
+
+/// The version of the linked SQLite library.
+#[must_use]
+pub fn sqlite_version() -> quorate_core::SqliteVersion {
+    quorate_core::SqliteVersion(rusqlite::version_number().unsigned_abs())
+}

@@ -73,6 +73,7 @@ pub(super) fn prepare(args: &Start) -> Result<Prepared, Failure> {
         defaults: settings.defaults.clone(),
         timings: settings.timings.clone(),
         protocol: Protocol::NEWEST,
+        sqlite_version: quorate_io::engine::sqlite_version(),
         brings_to: None,
     };
     let discovery = discovery::sources(args, &settings)?;

@@ -168,6 +168,7 @@ impl World {
             defaults: self.plan.defaults.clone(),
             timings: self.plan.timings.clone(),
             protocol: self.protocol(host),
+            sqlite_version: quorate_core::SqliteVersion::UNREPORTED,
             brings_to: None,
         }
     }

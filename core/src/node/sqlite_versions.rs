@@ -1,0 +1,96 @@
+//! Tracks which SQLite version each server runs.
+//!
+//! Peers exchange all versions they know before a link becomes usable. The version of every
+//! reachable server is therefore known, and that of an absent server survives a rolling restart of
+//! the others. After a full restart an absent server's version may be unknown. It then does not
+//! block DDL: the entry is committed by servers that agree, and they can send it a snapshot.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Node;
+use crate::configuration::ShardRef;
+use crate::ids::{LinkId, NodeId, Start};
+use crate::protocol::{Protocol, SqliteVersion};
+use crate::wire::{Packet, VERSIONS_MAX, VersionReport};
+
+/// The latest report about each peer.
+#[derive(Default, Debug)]
+pub(super) struct SqliteVersions {
+    reports: BTreeMap<NodeId, VersionReport>,
+}
+
+impl SqliteVersions {
+    /// Stores a report if it is first-hand or newer. Returns whether anything changed.
+    fn record(&mut self, sender: NodeId, report: VersionReport) -> bool {
+        let newer = self.reports.get(&report.node).is_none_or(|old| old.start < report.start);
+        (newer || sender == report.node) && self.reports.insert(report.node, report) != Some(report)
+    }
+
+    /// The last known version of a server, given its last start in the cluster configuration.
+    fn get(&self, node: NodeId, start: Option<Start>) -> Option<SqliteVersion> {
+        let implied = start.and_then(|start| implied_report(node, start));
+        let reports = implied.iter().chain(self.reports.get(&node));
+        reports.max_by_key(|report| report.start).map(|report| report.version)
+    }
+}
+
+/// The version of a server whose release is too old to report it.
+fn implied_report(node: NodeId, start: Start) -> Option<VersionReport> {
+    let report = VersionReport { node, start: start.number, version: SqliteVersion::UNREPORTED };
+    (start.protocol < Protocol::SQLITE_VERSIONS).then_some(report)
+}
+
+impl Node {
+    /// Sends the known versions to a newly accepted peer, or records the version of an old release.
+    pub(super) fn exchange_sqlite_versions(&mut self, link: LinkId, peer: NodeId, start: Start) {
+        if let Some(report) = implied_report(peer, start) {
+            self.on_sqlite_versions(peer, &[report]);
+        } else if self.config.protocol >= Protocol::SQLITE_VERSIONS {
+            let version = self.config.sqlite_version;
+            let own = VersionReport { node: self.id(), start: self.start.number, version };
+            let others = self.links.sqlite_versions.reports.values().copied();
+            let others = others.filter(|report| self.is_server(report.node));
+            let reports = std::iter::once(own).chain(others).take(VERSIONS_MAX).collect();
+            self.send_packet(link, &Packet::SqliteVersions(reports));
+        }
+    }
+
+    pub(super) fn on_sqlite_versions(&mut self, sender: NodeId, reports: &[VersionReport]) {
+        let mut versions = std::mem::take(&mut self.links.sqlite_versions);
+        if versions.reports.len() > VERSIONS_MAX {
+            versions.reports.retain(|node, _| self.is_server(*node) || self.links.any(*node));
+        }
+        let mut changed = false;
+        for report in reports.iter().filter(|report| report.node != self.id()) {
+            changed |= versions.record(sender, *report);
+        }
+        self.links.sqlite_versions = versions;
+        if changed {
+            self.refresh_all_terms();
+        }
+    }
+
+    /// The error message for DDL if the shard's servers run different SQLite versions.
+    pub(super) fn ddl_refusal(&self, shard: ShardRef<'_>) -> Option<String> {
+        let (me, own) = (self.id(), self.config.sqlite_version);
+        let version_of = |node: NodeId| match node == me {
+            true => Some(own),
+            false => self.links.sqlite_versions.get(node, shard.document.last_start(node)),
+        };
+        let nodes = shard.shard.copies.keys().copied().chain([me]);
+        let versions = nodes.filter_map(|node| Some((node, version_of(node)?)));
+        if versions.clone().all(|(_, version)| version == own) {
+            return None;
+        }
+        let describe = |(node, version)| format!("{}: {version}", shard.document.name_of(node));
+        let servers: BTreeSet<String> = versions.map(describe).collect();
+        Some(format!(
+            "schema changes are refused while the servers of {}/{} run different SQLite versions \
+             ({}); the statement was not executed. Finish the upgrade, or use `quorate server \
+             remove` for a server that will not return",
+            shard.database_name,
+            shard.name,
+            Vec::from_iter(servers).join(", ")
+        ))
+    }
+}

@@ -1,0 +1,81 @@
+//! Refuses DDL while a shard's servers run different SQLite versions.
+//!
+//! A refused statement is withheld from the engine, and its error is merged into the engine's
+//! result. From there it is an ordinary SQL error: sessions record it, so a delayed duplicate of the
+//! request cannot succeed later, and an interactive transaction stays open.
+
+use std::collections::BTreeMap;
+
+use super::{RequestId, Write};
+use crate::engine::{Outcome, SqlError, SqlErrorKind, Statement, Transaction};
+
+/// First keywords of the statements that each copy's own SQLite has to interpret.
+const DDL_KEYWORDS: [&str; 4] = ["alter", "create", "drop", "reindex"];
+
+/// The refusals that belong to the engine call in flight.
+#[derive(Default, Debug)]
+pub(super) struct SchemaGate {
+    refused: BTreeMap<RequestId, SqlError>,
+}
+
+impl SchemaGate {
+    /// Returns the transactions to execute. Given a `reason`, those with DDL are emptied.
+    pub(super) fn filter_batch(
+        &mut self,
+        writes: &[Write],
+        reason: Option<&str>,
+    ) -> Vec<Transaction> {
+        self.refused.clear();
+        let filter = |write: &Write| match self.refuse(write.id, &write.transaction, reason) {
+            Some(_) => Transaction::default(),
+            None => write.transaction.clone(),
+        };
+        writes.iter().map(filter).collect()
+    }
+
+    /// Returns the statements to execute. Given a `reason`, the step ends before its first DDL.
+    pub(super) fn filter_step(
+        &mut self,
+        id: RequestId,
+        mut step: Transaction,
+        reason: Option<&str>,
+    ) -> Transaction {
+        self.refused.clear();
+        if let Some(statement) = self.refuse(id, &step, reason) {
+            step.statements.truncate(statement);
+        }
+        step
+    }
+
+    /// Replaces the outcomes of the transactions that were emptied.
+    pub(super) fn merge_errors(&mut self, writes: &[Write], outcomes: &mut [Outcome]) {
+        for (write, outcome) in writes.iter().zip(outcomes) {
+            if let Some(error) = self.take_error(write.id) {
+                *outcome = Err(error);
+            }
+        }
+    }
+
+    pub(super) fn take_error(&mut self, id: RequestId) -> Option<SqlError> {
+        self.refused.remove(&id)
+    }
+
+    /// Records an error for the first DDL statement and returns its index.
+    fn refuse(
+        &mut self,
+        id: RequestId,
+        transaction: &Transaction,
+        reason: Option<&str>,
+    ) -> Option<usize> {
+        let reason = reason?;
+        let statement = transaction.statements.iter().position(is_ddl)?;
+        let (kind, message) = (SqlErrorKind::Unsupported, reason.to_owned());
+        self.refused.insert(id, SqlError { kind, code: 0, message, statement });
+        Some(statement)
+    }
+}
+
+fn is_ddl(statement: &Statement) -> bool {
+    let word = Statement::first_word(&statement.sql);
+    DDL_KEYWORDS.iter().any(|keyword| word.eq_ignore_ascii_case(keyword))
+}
