@@ -34,6 +34,8 @@ impl Protocol {
     pub const STORED_HASH: Self = Self(4);
     /// Peers report their SQLite versions: [`crate::wire::Packet::SqliteVersions`].
     pub const SQLITE_VERSIONS: Self = Self(4);
+    /// Commands wait for their effect on other servers: [`crate::wire::Packet::Barrier`].
+    pub const BARRIER: Self = Self(4);
     /// That of this release.
     pub const NEWEST: Self = Self(4);
 }

@@ -178,6 +178,38 @@ pub enum Packet {
     LocalPeers(LocalPeers),
     /// The SQLite versions of the sender and the servers it knows. Precedes [`Packet::Welcome`].
     SqliteVersions(Vec<VersionReport>),
+    /// Asks whether a change has taken effect on the receiver. Answered only if it has.
+    Barrier {
+        /// Repeated in the answer.
+        id: u64,
+        /// The configuration version that must be applied.
+        version: ConfigVersion,
+        /// The additional condition.
+        scope: BarrierScope,
+    },
+    /// The condition of a [`Packet::Barrier`] holds on the sender.
+    BarrierReached {
+        /// The id of the barrier.
+        id: u64,
+    },
+}
+
+/// The condition that a barrier waits for in addition to a configuration version.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum BarrierScope {
+    /// No additional condition.
+    Configuration,
+    /// Every log has made the voter and leader changes that are currently possible.
+    Membership,
+    /// Every shard of the named database has its owner and serves requests.
+    Database(String),
+    /// A shard serves requests, and reads observe an entry.
+    Entry {
+        /// The shard's log.
+        log: LogId,
+        /// The index of the entry.
+        index: Index,
+    },
 }
 
 /// The SQLite version that a server ran at one of its starts.

@@ -155,6 +155,13 @@ fn others() -> Vec<Packet> {
         Packet::Document(Box::new(document())),
         Packet::Promised { cluster, logs: vec![(log, Promise::default())] },
         Packet::LocalPeers(Default::default()),
+        Packet::SqliteVersions(Vec::new()),
+        Packet::Barrier {
+            id: 1,
+            version: quorate_core::ConfigVersion(2),
+            scope: quorate_core::wire::BarrierScope::Membership,
+        },
+        Packet::BarrierReached { id: 1 },
     ]);
     all
 }

@@ -653,7 +653,10 @@ Examples:
 The file is what `quorate backup` wrote, or any SQLite database. It is checked first, then given to all
 servers that are in reach, and takes effect on all copies at one entry of the shard's log: nothing that
 was written before it stays, all that is written behind it does. What the copies held goes to
-backup/databases in each node's data directory. Ask a node that holds a copy of the shard.")]
+backup/databases in each node's data directory. Any node accepts the file.
+
+If `quorate status` reports the shard as STUCK, take a backup and restore it. The restore moves past the
+entry that cannot be applied and reports which entries are lost.")]
 pub(crate) struct Restore {
     /// The database, and one shard of it: DB or DB/SHARD [default shard: main]
     pub(crate) database: String,

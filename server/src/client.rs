@@ -164,6 +164,10 @@ impl Client {
         let request = self.agent.post(format!("{}{path}", self.url));
         let request = request.header("authorization", authorization);
         let request = request.header("content-type", "application/vnd.sqlite3");
+        // A node that refuses the request closes the connection. Wait for its verdict before
+        // sending the body, or a write error would hide the reason.
+        let request = request.header("expect", "100-continue");
+        let request = request.config().timeout_await_100(Some(ANSWER_MAX_WAIT)).build();
         self.outcome(request.send(ureq::SendBody::from_reader(file)))
     }
 

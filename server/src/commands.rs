@@ -149,9 +149,23 @@ pub(crate) fn server(args: &Server) -> Result<(), Failure> {
 /// What the cluster answered, as the kind of failure that it is.
 pub(crate) fn changed(answer: ChangeAnswer) -> Result<u64, Failure> {
     match answer {
-        ChangeAnswer::Done { version } => Ok(version),
+        ChangeAnswer::Done { version, pending } => {
+            warn_if_pending(&pending);
+            Ok(version)
+        }
         ChangeAnswer::Refused { error } => Err(Failure::Refused(error)),
         ChangeAnswer::NoQuorum { error } => Err(Failure::NoQuorum(error)),
         ChangeAnswer::OutcomeUnknown { error } => Err(Failure::OutcomeUnknown(error)),
+    }
+}
+
+/// Warns about servers on which a committed change has not taken effect yet.
+pub(crate) fn warn_if_pending(servers: &[String]) {
+    if !servers.is_empty() {
+        eprintln!(
+            "warning: the change is committed but not yet usable on {}; do not repeat it. Check \
+             `quorate status --all`",
+            servers.join(", ")
+        );
     }
 }

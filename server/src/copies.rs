@@ -53,7 +53,8 @@ pub(crate) fn sync(args: &Sync) -> Result<(), Failure> {
 }
 
 fn is_awaited(start: SyncStart) -> bool {
-    matches!(start, SyncStart::Full { .. } | SyncStart::Delta { .. } | SyncStart::Asked)
+    // A copy that is up to date may not be ONLINE yet.
+    !matches!(start, SyncStart::NobodyElse | SyncStart::Offline | SyncStart::NotHere)
 }
 
 fn said(database: &str, begun: &[SyncNews]) -> String {

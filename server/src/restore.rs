@@ -11,6 +11,7 @@ use quorate_core::node::StuckShard;
 
 use crate::cli::Restore;
 use crate::client::Client;
+use crate::commands::warn_if_pending;
 use crate::copies::stuck_shard;
 use crate::databases::{named, pretty, print};
 use crate::exit::Failure;
@@ -54,10 +55,11 @@ pub(crate) fn restore(args: &Restore) -> Result<(), Failure> {
         )),
         other => other,
     })?;
+    warn_if_pending(&done.pending);
     if args.json {
         return print(&pretty(&done)?);
     }
-    let Restored { shard, lsn, bytes, recovered_from } = done;
+    let Restored { shard, lsn, bytes, recovered_from, .. } = done;
     let lost = recovered_from.map(|stuck| loss_report(&stuck, lsn)).unwrap_or_default();
     print(&format!(
         "{database}/{shard} holds the {bytes} bytes of {} as of entry {lsn}. What it held before is in \

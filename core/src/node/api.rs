@@ -24,7 +24,7 @@ use crate::protocol::{Protocol, SqliteVersion};
 use crate::raft::{Entry, Limits, LogRead, ReadId, Unreadable};
 use crate::shard::{Answer, Call, Reply as SqlReply, ShardId, ShardLimits, SqlKind, TransactionId};
 use crate::storage::StorageOp;
-use crate::wire::StaleReason;
+use crate::wire::{BarrierScope, StaleReason};
 
 /// How long things take and how long they are waited for.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -312,6 +312,15 @@ pub enum Command {
         /// How long the servers are waited for.
         timeout: Duration,
     },
+    /// Wait until a committed change is usable on every reachable server. Changes nothing.
+    Barrier {
+        /// The configuration version that must be applied.
+        version: ConfigVersion,
+        /// The additional condition.
+        scope: BarrierScope,
+        /// The longest time to wait.
+        timeout: Duration,
+    },
     /// Any change of the document (the simulator's operators, and later commands).
     Change(ConfigCommand),
 }
@@ -361,6 +370,11 @@ pub enum Reply {
     Measured {
         /// By server; at most [`Configuration::SERVERS_MAX`] and this node.
         servers: Vec<(NodeId, Result<Measures, NoMeasures>)>,
+    },
+    /// The result of [`Command::Barrier`].
+    Barrier {
+        /// The reachable servers that were not ready at the timeout; empty on success.
+        pending: Vec<NodeId>,
     },
     /// Not done.
     Failed(CommandError),

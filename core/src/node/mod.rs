@@ -11,6 +11,7 @@
 
 mod admission;
 mod api;
+mod barrier;
 mod bringing;
 mod coordinator;
 mod copies;
@@ -60,7 +61,7 @@ pub use api::{
 pub use seeds::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState};
 
 use crate::configuration::Configuration;
-use crate::ids::{ClusterId, LinkId, LogId, NodeId, Start};
+use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId, Start};
 use crate::raft::{Content, Raft, Settings};
 use crate::storage::{Identity, Recovered, RecoveredLog, StorageOp};
 use crate::time::Time;
@@ -372,6 +373,8 @@ impl Node {
             | Packet::Copies { .. }
             | Packet::Verify { .. }
             | Packet::Verified { .. }
+            | Packet::Barrier { .. }
+            | Packet::BarrierReached { .. }
             | Packet::Measure { .. }
             | Packet::Measured { .. } => true,
             _ => false,
@@ -446,6 +449,10 @@ impl Node {
             }
             Packet::Verified { log, mark, hashed } => {
                 self.on_verified((link, peer), log, mark, hashed);
+            }
+            Packet::Barrier { id, version, scope } => self.on_barrier(link, id, version, &scope),
+            Packet::BarrierReached { id } => {
+                self.requests.barriers.confirm(self.now, CommandId(id), peer);
             }
             Packet::Measure { id } => self.on_measure(link, peer, id),
             Packet::Measured { id, measures } => {

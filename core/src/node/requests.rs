@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::barrier::Barriers;
 use super::document::encode_command;
 use super::{Command, CommandError, Node, Output, Reply, State};
 use crate::configuration::{
@@ -84,6 +85,7 @@ pub(super) struct Requests {
     /// that is waited for.
     applying: Vec<(CommandId, ConfigVersion, Time)>,
     next: Option<Time>,
+    pub(super) barriers: Barriers,
 }
 
 impl Requests {
@@ -117,6 +119,10 @@ impl Node {
         if let Command::Measure { timeout } = command {
             // It changes nothing, and is wanted most of all when little else works.
             self.gather_measures(id, timeout);
+            return;
+        }
+        if let Command::Barrier { version, scope, timeout } = command {
+            self.start_barrier(id, version, scope, timeout);
             return;
         }
         let failed = if self.state == State::Leaving {
@@ -159,7 +165,10 @@ impl Node {
                 (server, OperatorChange::Registration(registration))
             }
             Command::Change(change) => return Ok(change),
-            Command::Stop | Command::Sync { .. } | Command::Measure { .. } => {
+            Command::Stop
+            | Command::Sync { .. }
+            | Command::Measure { .. }
+            | Command::Barrier { .. } => {
                 unreachable!("it is no change")
             }
         };

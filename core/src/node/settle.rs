@@ -33,6 +33,7 @@ impl Node {
             self.run_copies();
             self.drive_sql();
             self.drive_measuring();
+            self.drive_barriers();
         }
         self.drain_log(calm);
         if !calm || self.stirred {
@@ -216,6 +217,7 @@ impl Node {
         due = sooner(due, self.sql.next());
         due = sooner(due, self.restores.next());
         due = sooner(due, self.measuring.next());
+        due = sooner(due, self.requests.barriers.next());
         if !self.shards.all.is_empty() {
             due = sooner(due, self.copies.next());
         }

@@ -16,7 +16,7 @@ use crate::configuration::{
 use crate::copies::CopyState;
 use crate::faults::{self, Fault};
 use crate::ids::{ClusterId, ConfigVersion, Index, LinkId, LogId, NodeId, Term};
-use crate::raft::{Body, Entry, Message, Raft, ReadId, Unreadable};
+use crate::raft::{Body, Change, Entry, Message, Raft, ReadId, Unreadable};
 use crate::shard::{Answer, Name, Shard, ShardId, StaticOwner, Terms};
 use crate::storage::{HardState, RecoveredLog, StorageOp};
 use crate::time::Time;
@@ -414,14 +414,18 @@ impl Node {
         }
     }
 
-    fn follow_plan_of(&mut self, shard: ShardRef<'_>) {
-        let (now, log) = (self.now, shard.shard.log);
-        let Some(held) = self.shards.all.get(&log) else { return };
-        let raft = held.log();
+    /// The next membership change for a shard that this node leads.
+    pub(super) fn planned_shard_change(&self, shard: ShardRef<'_>) -> Option<Change> {
+        let (now, raft) = (self.now, self.shards.all.get(&shard.shard.log)?.log());
         let here = |node: NodeId| self.counts_on(raft, shard.document, node);
         let caught_up = |node: NodeId| raft.is_caught_up(now, node);
         let reach = Reach { reachable: &here, caught_up: &caught_up };
-        let Some(change) = plan_shard(shard, raft.membership(), &reach) else { return };
+        plan_shard(shard, raft.membership(), &reach)
+    }
+
+    fn follow_plan_of(&mut self, shard: ShardRef<'_>) {
+        let (now, log) = (self.now, shard.shard.log);
+        let Some(change) = self.planned_shard_change(shard) else { return };
         if let Some(held) = self.shards.touch(log) {
             // Refused while another change is under way; planned again then.
             let _ = held.change(now, change);

@@ -96,7 +96,7 @@ impl PacketKind {
             0..=3 | 18..=20 => Self::Links,
             4 => Self::of_log(rest),
             5 => Self::Alive,
-            6 | 7 => Self::Requests,
+            6 | 7 | 21 | 22 => Self::Requests,
             8 => Self::Batches,
             9 | 12 => Self::Sql,
             10 | 11 | 17 => Self::Copies,
@@ -136,6 +136,7 @@ impl Packet {
             Self::Promised { .. } => Protocol::PROMISED,
             Self::LocalPeers(_) => Protocol::SAFE_DEFAULTS,
             Self::SqliteVersions(_) => Protocol::SQLITE_VERSIONS,
+            Self::Barrier { .. } | Self::BarrierReached { .. } => Protocol::BARRIER,
             _ => Protocol::FIRST,
         }
     }
@@ -163,7 +164,10 @@ impl Packet {
                 Body::Heartbeat { .. } | Body::HeartbeatReply { .. } => PacketKind::Heartbeats,
             },
             Self::Alive { .. } => PacketKind::Alive,
-            Self::Request { .. } | Self::Response { .. } => PacketKind::Requests,
+            Self::Request { .. }
+            | Self::Response { .. }
+            | Self::Barrier { .. }
+            | Self::BarrierReached { .. } => PacketKind::Requests,
             Self::Logs { .. } => PacketKind::Batches,
             Self::Sql { .. } | Self::SqlReply { .. } => PacketKind::Sql,
             Self::Copy { .. } | Self::Copies { .. } | Self::Document(_) => PacketKind::Copies,

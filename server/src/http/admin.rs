@@ -4,11 +4,12 @@ use axum::Json;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use quorate_core::configuration::{Registration, Role};
+use quorate_core::wire::BarrierScope;
 use quorate_core::{Command, CommandError, Reply, StopReason};
 use serde::{Deserialize, Serialize};
 
-use super::App;
 use super::body::Given;
+use super::{App, barrier};
 
 /// The body of `/admin/server`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -44,6 +45,9 @@ pub(crate) enum ChangeAnswer {
     Done {
         /// The version of the configuration now.
         version: u64,
+        /// Reachable servers on which the result was not yet usable when the wait timed out.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        pending: Vec<String>,
     },
     /// The cluster refused.
     Refused {
@@ -85,16 +89,13 @@ pub(super) async fn change(
             Command::SetRegistration { server, registration: Registration::Dynamic }
         }
     };
-    match app.handle.command(command).await {
-        Ok(reply) => Json(answer(reply)).into_response(),
-        Err(_) => Json(answer(Reply::Failed(CommandError::OutcomeUnknown))).into_response(),
-    }
+    Json(barrier::commit(&app, command, BarrierScope::Membership).await).into_response()
 }
 
 /// What became of a command.
 pub(super) fn answer(reply: Reply) -> ChangeAnswer {
     match reply {
-        Reply::Done { version } => ChangeAnswer::Done { version: version.0 },
+        Reply::Done { version } => ChangeAnswer::Done { version: version.0, pending: Vec::new() },
         Reply::Failed(error @ CommandError::NoQuorum(_)) => {
             ChangeAnswer::NoQuorum { error: error.to_string() }
         }
@@ -102,7 +103,7 @@ pub(super) fn answer(reply: Reply) -> ChangeAnswer {
             ChangeAnswer::OutcomeUnknown { error: error.to_string() }
         }
         Reply::Failed(error) => ChangeAnswer::Refused { error: error.to_string() },
-        Reply::Syncing { .. } | Reply::Measured { .. } => {
+        Reply::Syncing { .. } | Reply::Measured { .. } | Reply::Barrier { .. } => {
             ChangeAnswer::OutcomeUnknown { error: "the answer is to another question".to_owned() }
         }
     }

@@ -189,7 +189,7 @@ pub(super) async fn sync(
             refuse(StatusCode::NOT_FOUND, &error.to_string())
         }
         Reply::Failed(error) => refuse(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),
-        reply @ (Reply::Done { .. } | Reply::Measured { .. }) => {
+        reply @ (Reply::Done { .. } | Reply::Measured { .. } | Reply::Barrier { .. }) => {
             Json(answer(reply)).into_response()
         }
     }

@@ -10,15 +10,16 @@ use axum::response::{IntoResponse, Response};
 use quorate_core::configuration::{
     ConfigCommand, Configuration, DatabaseRules, MAIN, Rejection, ShardRef,
 };
-use quorate_core::{Command, CommandError, DatabaseId, LogId, NodeId, Reply};
+use quorate_core::wire::BarrierScope;
+use quorate_core::{Command, DatabaseId, LogId, NodeId};
 use quorate_io::config::DatabaseConfig;
 use serde::{Deserialize, Serialize};
 
-use super::admin::{ChangeAnswer, answer};
+use super::admin::ChangeAnswer;
 use super::body::Given;
 use super::preview::{self, Preview};
 use super::written::Written;
-use super::{App, refuse};
+use super::{App, barrier, refuse};
 use crate::view::copy_status;
 
 /// The body of `/admin/db` and of `/admin/db/preview`.
@@ -220,10 +221,14 @@ pub(super) async fn change(
             ]);
         }
     }
-    match app.handle.command(Command::Change(command)).await {
-        Ok(reply) => Json(answer(reply)).into_response(),
-        Err(_) => Json(answer(Reply::Failed(CommandError::OutcomeUnknown))).into_response(),
-    }
+    let scope = match request {
+        DatabaseRequest::Create { name, .. }
+        | DatabaseRequest::Configure { name, .. }
+        | DatabaseRequest::SetOwner { name, .. }
+        | DatabaseRequest::SetOffline { name, .. } => BarrierScope::Database(name),
+        DatabaseRequest::Drop { .. } => BarrierScope::Configuration,
+    };
+    Json(barrier::commit(&app, Command::Change(command), scope).await).into_response()
 }
 
 pub(super) async fn preview(

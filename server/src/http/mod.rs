@@ -38,6 +38,7 @@
 mod access;
 mod admin;
 mod backend;
+mod barrier;
 mod body;
 mod coming;
 mod copies;

@@ -8,11 +8,12 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt as _;
-use quorate_core::NodeId;
 use quorate_core::configuration::MAIN;
 use quorate_core::engine::{Fault, Statement, Transaction, Value};
 use quorate_core::node::{SqlRequest, StuckShard};
 use quorate_core::shard::{Consistency, Reply, ShardError, SqlKind, Upload};
+use quorate_core::wire::BarrierScope;
+use quorate_core::{ConfigVersion, NodeId};
 use quorate_io::copies::UploadFile;
 use quorate_io::engine::NotAdopted;
 use serde::{Deserialize, Serialize};
@@ -20,7 +21,7 @@ use tracing::{info, warn};
 
 use super::copies::of_copy;
 use super::sql::failed;
-use super::{App, refuse};
+use super::{App, barrier, refuse};
 
 /// How long the servers may take once the file is here, unless the request says otherwise, and at most.
 const TIMEOUT: Duration = Duration::from_secs(3600);
@@ -49,6 +50,9 @@ pub(crate) struct Restored {
     /// Set if the shard was stuck: the entries between its `applied` and `lsn` were discarded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) recovered_from: Option<StuckShard>,
+    /// Reachable servers on which the result was not yet usable when the wait timed out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) pending: Vec<String>,
 }
 
 pub(super) async fn restore(
@@ -80,9 +84,10 @@ pub(super) async fn restore(
     };
     let stuck = app.handle.status().await.map(|status| status.stuck).unwrap_or_default();
     let recovered_from = StuckShard::find(&stuck, &database, &shard);
-    let answered = app.handle.sql(request).await.map(|answer| answer.reply);
+    let answered = app.handle.sql(request).await;
     drop(file);
-    match answered {
+    let log = answered.as_ref().ok().and_then(|answer| answer.of).map(|shard| shard.log);
+    match answered.map(|answer| answer.reply) {
         Ok(Reply::Done { at, .. }) => {
             let lsn = at.index.0;
             info!(database, shard, lsn, "the content of a shard was replaced");
@@ -90,7 +95,11 @@ pub(super) async fn restore(
                 let (first, last) = (applied.next().0, at.index.previous().0);
                 warn!(database, shard, first, last, reason, "restore discarded unapplied entries");
             }
-            Json(Restored { shard, lsn, bytes, recovered_from }).into_response()
+            let version = app.handle.configuration().map_or(ConfigVersion::ZERO, |own| own.version);
+            let entry = |log| BarrierScope::Entry { log, index: at.index };
+            let scope = log.map_or(BarrierScope::Configuration, entry);
+            let pending = barrier::wait(&app, version, scope).await;
+            Json(Restored { shard, lsn, bytes, recovered_from, pending }).into_response()
         }
         Ok(Reply::Failed(error)) => {
             warn!(database, shard, %error, "the content of a shard was not replaced for certain");

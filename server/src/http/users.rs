@@ -6,17 +6,18 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use quorate_core::Command;
 use quorate_core::configuration::{
     AccessToken, ConfigCommand, Configuration, User, UserChange, UserRole,
 };
-use quorate_core::{Command, CommandError, Reply};
+use quorate_core::wire::BarrierScope;
 use serde::{Deserialize, Serialize};
 
 use super::access::{self, Password, Who, is_over};
-use super::admin::{ChangeAnswer, answer};
+use super::admin::ChangeAnswer;
 use super::body::Given;
 use super::databases::in_no_cluster;
-use super::{App, refuse};
+use super::{App, barrier, refuse};
 
 /// How long a token may be good, at most: a hundred years.
 pub(crate) const EXPIRES_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
@@ -175,11 +176,10 @@ pub(super) async fn change(
         Err(response) => return response,
     };
     let command = ConfigCommand::User { name: user, change: made.change };
-    let reply = app.handle.command(Command::Change(command)).await;
-    let reply = reply.unwrap_or(Reply::Failed(CommandError::OutcomeUnknown));
-    let done = matches!(reply, Reply::Done { .. });
+    let change = barrier::commit(&app, Command::Change(command), BarrierScope::Configuration).await;
+    let done = matches!(change, ChangeAnswer::Done { .. });
     let (token, name) = made.token.filter(|_| done).unzip();
-    Json(UserAnswer { change: answer(reply), token, name }).into_response()
+    Json(UserAnswer { change, token, name }).into_response()
 }
 
 /// A change of the document, and the token that it makes good, with its name.
@@ -309,7 +309,7 @@ mod tests {
 
     #[test]
     fn an_answer_with_a_token_is_read_back() {
-        let change = ChangeAnswer::Done { version: 3 };
+        let change = ChangeAnswer::Done { version: 3, pending: Vec::new() };
         let told = UserAnswer { change, token: Some("x".to_owned()), name: Some("t".to_owned()) };
         let text = serde_json::to_string(&told).unwrap();
         assert_eq!(text, r#"{"outcome":"done","version":3,"token":"x","name":"t"}"#);

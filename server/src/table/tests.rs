@@ -57,6 +57,7 @@ pub(super) fn view() -> StatusView {
         expect: None,
         damaged: false,
         copies: vec![],
+        stuck: Vec::new(),
         unserved: vec![],
         start: Some(1),
         log: LogView { term: 2, last: 9, commit: 9 },

@@ -20,7 +20,7 @@ pub(super) const CLASSES: [&str; 10] = [
 ];
 
 /// The names of all kinds and the place of their class, in the order of their numbers.
-pub(super) const KINDS: [(&str, u8); 42] = [
+pub(super) const KINDS: [(&str, u8); 45] = [
     ("announcement", 9),
     ("dial", 1),
     ("hello", 1),
@@ -63,6 +63,9 @@ pub(super) const KINDS: [(&str, u8); 42] = [
     ("document", 2),
     ("promised", 1),
     ("local peers", 1),
+    ("sqlite versions", 1),
+    ("barrier", 3),
+    ("barrier reached", 3),
 ];
 
 /// The numbers of a message.
@@ -126,6 +129,9 @@ impl From<&Packet> for Facts {
             Packet::Document(_) => Self::of(39),
             Packet::Promised { logs, .. } => Self { count: Some(logs.len()), ..Self::of(40) },
             Packet::LocalPeers(_) => Self::of(41),
+            Packet::SqliteVersions(_) => Self::of(42),
+            Packet::Barrier { .. } => Self::of(43),
+            Packet::BarrierReached { .. } => Self::of(44),
         }
     }
 }

@@ -163,6 +163,7 @@ impl From<&quorate_core::Reply> for Became {
         match reply {
             quorate_core::Reply::Done { .. }
             | quorate_core::Reply::Syncing { .. }
+            | quorate_core::Reply::Barrier { .. }
             | quorate_core::Reply::Measured { .. } => Self::Done,
             quorate_core::Reply::Failed(CommandError::OutcomeUnknown) => Self::Unknown,
             quorate_core::Reply::Failed(_) => Self::Failed,

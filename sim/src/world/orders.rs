@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_core::configuration::{ConfigCommand, Configuration};
+use quorate_core::wire::BarrierScope;
 use quorate_core::{Command, CommandId, ConfigVersion, DatabaseId, Input, Reply};
 
 use super::{RunRef, World};
@@ -48,13 +49,23 @@ impl World {
         {
             return Ok(());
         }
+        let scope = match &order {
+            Order::Database(database, _) => BarrierScope::Database(format!("db{database}")),
+            _ => BarrierScope::Membership,
+        };
         let Some(command) = self.command(host, order) else { return Ok(()) };
         self.give(host, command)?;
         if !self.hosts[host].is_up() {
             return Ok(());
         }
         // Whoever gives orders looks at what became of them.
-        self.give(host, Command::Measure { timeout: Duration::from_millis(MEASURED_WITHIN_MS) })
+        let timeout = Duration::from_millis(MEASURED_WITHIN_MS);
+        self.give(host, Command::Measure { timeout })?;
+        if !self.hosts[host].is_up() {
+            return Ok(());
+        }
+        let version = self.issued.last().map_or(ConfigVersion::ZERO, |issued| issued.since);
+        self.give(host, Command::Barrier { version, scope, timeout })
     }
 
     fn give(&mut self, host: usize, command: Command) -> Verdict {

@@ -1,0 +1,35 @@
+//! Delays the response to a command until its result is usable on every reachable server.
+
+use std::time::Duration;
+
+use quorate_core::wire::BarrierScope;
+use quorate_core::{Command, CommandError, ConfigVersion, Reply};
+
+use super::App;
+use super::admin::{ChangeAnswer, answer};
+
+/// After this time the response lists the servers that are not ready.
+const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Commits a configuration change and waits for it to take effect.
+pub(super) async fn commit(app: &App, command: Command, scope: BarrierScope) -> ChangeAnswer {
+    match app.handle.command(command).await {
+        Ok(Reply::Done { version }) => {
+            ChangeAnswer::Done { version: version.0, pending: wait(app, version, scope).await }
+        }
+        Ok(reply) => answer(reply),
+        Err(_) => answer(Reply::Failed(CommandError::OutcomeUnknown)),
+    }
+}
+
+/// Returns the names of the reachable servers that did not become ready in time.
+pub(super) async fn wait(app: &App, version: ConfigVersion, scope: BarrierScope) -> Vec<String> {
+    let reply = app.handle.command(Command::Barrier { version, scope, timeout: TIMEOUT }).await;
+    match (reply, app.handle.configuration()) {
+        (Ok(Reply::Barrier { pending }), Some(configuration)) => {
+            pending.into_iter().map(|node| configuration.name_of(node)).collect()
+        }
+        // This node has stopped, for example because the command removed it.
+        _ => Vec::new(),
+    }
+}
