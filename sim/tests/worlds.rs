@@ -99,3 +99,32 @@ fn what_was_kept_as_a_file_becomes_the_content_again_and_rubbish_does_not() {
     assert_eq!((count("content-restored"), count("content-placed")), (1, 3), "{:?}", report.counts);
     assert!(count("probes") >= 3, "every node takes writes afterwards");
 }
+
+#[test]
+fn only_a_restore_recovers_from_an_entry_that_fails_on_every_copy() {
+    let order =
+        |ms, order| at(ms, Action::Order { host: 1, order: Order::Database(0, Box::new(order)) });
+    let poison = || at(4_000, Action::PoisonEntry { host: 0 });
+    let (report, _) = run_plan(scripted(0, vec![poison()]), Options::default());
+    assert_eq!(report.counts["content-placed"], 0);
+    assert!(!report.is_clean() || !report.reasons.is_empty(), "the shard must stay down");
+
+    for seed in 0..8 {
+        let crash =
+            |ms| at(ms, Action::Crash { hosts: 0b111, power: seed % 2 == 0, down: 200_000_000 });
+        let script = vec![
+            poison(),
+            crash(5_000),
+            order(8_000, DatabaseOrder::BackUp("main")),
+            order(8_500, DatabaseOrder::Restore("main", Content::Backup(0))),
+            // Interrupts the first restore at a different point for each seed.
+            crash(8_500 + seed * 6),
+            order(12_000, DatabaseOrder::Restore("main", Content::Backup(0))),
+        ];
+        let (report, _) = run_plan(scripted(seed, script), Options::default());
+        assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
+        assert!(report.reasons.is_empty(), "seed {seed}: {:?}", report.reasons);
+        assert!(report.counts["content-restored"] >= 1, "seed {seed}: {:?}", report.counts);
+        assert!(report.counts["probes"] >= 3, "seed {seed}: every node accepts writes");
+    }
+}

@@ -337,6 +337,12 @@ pub enum Action {
         /// For so long, and until the faults end at most.
         lasts: u64,
     },
+    /// The next write to `db0/main` commits in the log but fails on every copy. Only scripts use
+    /// this action, because the shard then stays down until an operator restores it.
+    PoisonEntry {
+        /// The host whose log determines the next entry.
+        host: usize,
+    },
     /// The files of a copy are damaged, if enough other copies are whole.
     Rot {
         /// At which host.
@@ -428,6 +434,7 @@ impl Action {
             | Self::FillDisk { host, .. }
             | Self::SlowEngines { host, .. }
             | Self::HangEngines { host, .. }
+            | Self::PoisonEntry { host }
             | Self::Rot { host, .. }
             | Self::Misplace { host, .. }
             | Self::RotLog { host, .. } => Some(*host),

@@ -78,6 +78,10 @@ impl World {
                 self.hosts[host].engines_hang_until = until;
                 Ok(())
             }
+            Action::PoisonEntry { host } => {
+                self.poison_entry(host);
+                Ok(())
+            }
             Action::Rot { host, which } => {
                 self.rot(host, which);
                 Ok(())

@@ -195,6 +195,9 @@ impl World {
         what: &CallKind,
         asked: Term,
     ) -> Result<Result<Answer, Fault>, Violation> {
+        if let Some(fault) = self.poison.as_mut().and_then(|poison| poison.fault(log, what)) {
+            return Ok(Err(fault));
+        }
         let fault = self.draw_fault(host, what);
         if let Some((fault, false)) = fault {
             return Ok(Err(fault));

@@ -18,6 +18,7 @@ mod host;
 mod orders;
 mod outputs;
 mod peace;
+mod poison;
 mod probes;
 mod process;
 mod recovery;
@@ -102,6 +103,7 @@ pub struct World {
     pub clients: Clients,
     /// What operators have kept of the content of shards, the oldest first.
     pub backups: Vec<Vec<u8>>,
+    poison: Option<poison::Poison>,
     /// Whether every shard takes writes in the end.
     pub probes: Probes,
     /// Set once every fault has ended.
@@ -171,6 +173,7 @@ impl World {
             issued: Vec::new(),
             clients: Clients::of(users),
             backups: Vec::new(),
+            poison: None,
             probes: Probes::default(),
             peace: None,
             queue,

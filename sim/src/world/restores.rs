@@ -48,7 +48,8 @@ impl World {
 
     /// The committed content of the copy that a node has open, if that is whole.
     fn open_content(&mut self, host: usize, dir: DirId, log: LogId) -> Option<Vec<u8>> {
-        let open = self.hosts[host].engines.get(&log)?.open?;
+        let open = self.hosts[host].engines.get(&log)?.open;
+        let open = open.or_else(|| self.hosts[host].node.as_ref()?.backup_source(log))?;
         let files = self.disks.get_mut(dir).files(log);
         let sound = files.is_sound(open);
         files.copy(open).filter(|_| sound).map(|copy| copy.to_file())

@@ -1,6 +1,7 @@
 //! The lifecycle, one property a test, in a kind world.
 
 mod admission;
+mod barrier;
 mod bringing;
 mod calm;
 mod copies;
@@ -22,5 +23,7 @@ mod restore;
 mod returning;
 mod seeds;
 mod snapshot_reads;
+mod sqlite_versions;
+mod stuck;
 mod twin;
 mod world;

@@ -49,6 +49,8 @@ pub(crate) struct Machine {
     pub unopenable: BTreeSet<(LogId, Generation)>,
     /// Copies that are damaged where only reads look.
     pub rotten: BTreeSet<(LogId, Generation)>,
+    /// A log entry that this machine's engines cannot apply.
+    pub poisoned: Option<crate::Index>,
     /// How long a call to the files of a copy takes.
     pub filing: Duration,
     /// How long after a snapshot of a copy has its position it is ready.
@@ -164,7 +166,12 @@ impl Machine {
             CallKind::Commit(at, notes) => engine.commit(*at, notes).map(|()| Answer::Committed),
             CallKind::Rollback => engine.rollback().map(|()| Answer::RolledBack),
             CallKind::Apply(entries, notes) => {
-                engine.apply(entries, notes).map(|()| Answer::Applied)
+                match entries.iter().find(|entry| Some(entry.at.index) == self.poisoned) {
+                    Some(entry) => {
+                        Err(Fault::Conflict { at: entry.at, reason: "poisoned".to_owned() })
+                    }
+                    None => engine.apply(entries, notes).map(|()| Answer::Applied),
+                }
             }
             CallKind::Sync => engine.sync().map(Answer::Synced),
             CallKind::Query(id, _) if self.rotten.contains(&(log, live)) => {
@@ -292,6 +299,7 @@ impl World {
             full: false,
             unopenable: BTreeSet::new(),
             rotten: BTreeSet::new(),
+            poisoned: None,
             filing: STEP,
             copied_aside: Duration::ZERO,
             crash_after: None,

@@ -1,0 +1,64 @@
+//! Barriers wait for reachable servers, and only for those.
+
+use super::databases::{insert, keys, log, with_database, write};
+use super::lifecycle::{SECOND, cluster};
+use super::world::World;
+use crate::configuration::{ConfigCommand, Defaults, Role, Settings};
+use crate::wire::BarrierScope;
+use crate::{Command, DatabaseId, NodeId, Protocol, Reply};
+
+fn run(world: &mut World, command: Command) -> Reply {
+    let id = world.command(0, command);
+    assert!(world.until(SECOND * 20, |w| w.machines[0].replies.contains_key(&id)));
+    world.machines[0].replies[&id].clone()
+}
+
+fn wait(world: &mut World, scope: BarrierScope) -> Vec<NodeId> {
+    let version = world.node(0).configuration().unwrap().version;
+    match run(world, Command::Barrier { version, scope, timeout: SECOND * 5 }) {
+        Reply::Barrier { pending } => pending,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_new_database_is_usable_despite_a_silent_server_and_an_old_release() {
+    let mut world = cluster(5, &Defaults::default());
+    world.kill(3);
+    world.machines[3].config.protocol = Protocol::PROMISED;
+    world.start(3);
+    world.run(SECOND * 2);
+    world.machines[2].sync = SECOND;
+    (0..4).for_each(|at| world.cut(at, 4));
+    let (name, id, rules) = ("demo".to_owned(), DatabaseId(7), Box::default());
+    run(&mut world, Command::Change(ConfigCommand::CreateDatabase { name, id, rules }));
+    assert_eq!(wait(&mut world, BarrierScope::Database("demo".to_owned())), []);
+    for at in 0..3 {
+        let shard = world.node(at).shard(log(&world, at, "demo")).unwrap();
+        assert!(shard.is_open() && shard.log().leader().is_some());
+    }
+    assert_eq!(world.node(3).status(world.now).counters.packets_bad, 0);
+}
+
+#[test]
+fn a_slow_server_is_awaited_and_named_at_the_timeout() {
+    let mut world = with_database(3, &Defaults::default(), &Settings::default());
+    assert_eq!(wait(&mut world, BarrierScope::Database("demo".to_owned())), []);
+    world.run(SECOND);
+    let log = log(&world, 0, "demo");
+    let slow = (1..3).find(|at| !world.node(*at).shard(log).unwrap().is_owner()).unwrap();
+    world.machines[slow].engine = SECOND * 7;
+    let index = write(&mut world, 0, insert(1)).done_at().unwrap().index;
+    assert_eq!(wait(&mut world, BarrierScope::Entry { log, index }), [world.id(slow)]);
+    assert_eq!(wait(&mut world, BarrierScope::Entry { log, index }), []);
+    assert_eq!(keys(&world, slow, log), [1]);
+}
+
+#[test]
+fn a_demoted_server_has_lost_its_votes() {
+    let mut world = with_database(3, &Defaults::default(), &Settings::default());
+    world.run(SECOND * 2);
+    run(&mut world, Command::SetRole { server: "n2".to_owned(), role: Role::Replica });
+    assert_eq!(wait(&mut world, BarrierScope::Membership), []);
+    assert!(world.node(0).logs().all(|(_, raft)| !raft.membership().is_voter(world.id(2))));
+}
