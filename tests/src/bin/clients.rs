@@ -3,7 +3,7 @@
 //! Three real nodes on the loopback address of a network of their own, with every default. Printed are:
 //!
 //! * how long a change of the cluster takes to so many clients of all nodes (1,000 unless given), asked for at each
-//!   node in turn: from the moment it is asked for, its commit included, and from the one at which it is answered;
+//!   node in turn: from the moment it is asked for, its commit included;
 //! * how many layouts a second that is;
 //! * the longest wait of eight writers while the owner, or the server that a client uses, is killed (`kill -9`).
 //!
@@ -74,7 +74,7 @@ async fn sees(view: &mut watch::Receiver<View>, database: &str) -> Instant {
 fn push(lab: &Lab, nodes: &[Node], urls: &[String], listeners: usize, rounds: usize) {
     let (ready, turn) = (Arc::new(AtomicI64::new(0)), watch::channel(0_usize));
     let seen: Arc<Mutex<Vec<Instant>>> = Arc::default();
-    let (mut asked_for, mut answered, mut rates) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut asked_for, mut rates) = (Vec::new(), Vec::new());
     thread::scope(|scope| {
         let (turns, seen_here, ready_here) =
             (turn.1.clone(), Arc::clone(&seen), Arc::clone(&ready));
@@ -121,7 +121,6 @@ fn push(lab: &Lab, nodes: &[Node], urls: &[String], listeners: usize, rounds: us
             let door = quorate_tests::Door::to(&nodes[round % nodes.len()]);
             let (code, said) = door.post("/admin/db", &body).expect("it answers");
             assert_eq!(code, 200, "{said}");
-            let done = Instant::now();
             eventually("all have seen it", LIMIT, || {
                 let seen = seen.lock().expect("nobody panics").len();
                 if seen == listeners { Ok(()) } else { Err(seen.to_string()) }
@@ -130,14 +129,12 @@ fn push(lab: &Lab, nodes: &[Node], urls: &[String], listeners: usize, rounds: us
             let (first, last) = (seen.iter().min(), seen.iter().max());
             let (Some(first), Some(last)) = (first, last) else { return };
             asked_for.push(ms(*last - began));
-            answered.push(ms(last.saturating_duration_since(done)));
             rates.push(listeners as f64 / (*last - *first).as_secs_f64().max(1e-6));
         }
         turn.0.send_replace(rounds + 1);
     });
     let what = format!("a change is known to the last of {listeners} clients");
-    told(&format!("{what}, after it was asked for"), &mut asked_for, "ms", "");
-    told(&format!("{what}, after its answer"), &mut answered, "ms", "< 100");
+    told(&format!("{what}, after it was asked for"), &mut asked_for, "ms", "< 100");
     told("layouts a second", &mut rates, "/s", "");
 }
 
