@@ -260,11 +260,11 @@ fn ending(reason: StopReason, data: &Path) -> Result<(), Failure> {
              it promised. If you have the directory it was copied from, start on that one. \
              Otherwise come back as a new node, nothing is deleted: \
              quorate start --new-identity --data {data} (as the user whom the directory belongs to). If \
-             all servers were put back, do not: see 'Putting servers back' in the README"
+             all servers were put back, do not: see docs/operations/backup.md"
         ))),
         StopReason::ForgottenByOthers { .. } => Err(Failure::StaleDisk(format!(
             "{reason}. The directory {data} may be the only one that holds the newest data: do NOT start it \
-             with --new-identity. Stop all servers, and see 'Putting servers back' in the README"
+             with --new-identity. Stop all servers, and see docs/operations/backup.md"
         ))),
         StopReason::Removed => Err(Failure::Removed(format!(
             "{reason}. Its data directory {data} is as it was. Started again, the node asks to be \
