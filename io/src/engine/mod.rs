@@ -371,7 +371,8 @@ impl Engine for SqliteEngine {
 
     fn execute(&mut self, batch: &[Transaction], limits: &SqlLimits) -> Result<Executed, Fault> {
         self.expect("execute", State::Idle)?;
-        let result = self.executor.batch(batch, limits).and_then(|batch| self.normalize(batch));
+        let result =
+            self.executor.batch(batch, limits).and_then(|done| self.normalize(done, batch));
         let batch = self.checked(result)?;
         if !batch.effects.is_empty() {
             self.state = State::Open;
@@ -410,7 +411,7 @@ impl Engine for SqliteEngine {
             unreachable!("it goes with the state");
         };
         let result = self.executor.finish(interactive, self.meta.foreign_keys);
-        let result = result.and_then(|batch| self.normalize(batch));
+        let result = result.and_then(|done| self.normalize(done, &[]));
         let batch = self.checked(result)?;
         self.state = if batch.effects.is_empty() { State::Idle } else { State::Open };
         Ok(Executed { outcomes: batch.outcomes, effects: Bytes::from(batch.effects) })

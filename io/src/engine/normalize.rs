@@ -8,7 +8,7 @@
 //!
 //! Such a transaction is the only one in its batch that writes, and the last one in it.
 
-use quorate_core::engine::{Fault, SqlError, SqlErrorKind};
+use quorate_core::engine::{ConnectionState, Fault, SqlError, SqlErrorKind, Transaction};
 
 use super::SqliteEngine;
 use super::apply::Applied;
@@ -24,8 +24,13 @@ pub(super) struct Normalized {
 }
 
 impl SqliteEngine {
-    /// Normalizes the batch that the executor has just finished, if necessary.
-    pub(super) fn normalize(&mut self, mut batch: Batch) -> Result<Batch, Fault> {
+    /// Normalizes the batch that the executor has just finished, if necessary. `requests` are its
+    /// transactions; there are none for an interactive transaction.
+    pub(super) fn normalize(
+        &mut self,
+        mut batch: Batch,
+        requests: &[Transaction],
+    ) -> Result<Batch, Fault> {
         if batch.effects.is_empty() || !self.executor.capture().needs_normalizing() {
             return Ok(batch);
         }
@@ -39,7 +44,14 @@ impl SqliteEngine {
             Err(Stop::Sql(error)) => {
                 self.applier.rollback()?;
                 batch.effects.clear();
-                if let Some(outcome) = batch.outcomes.iter_mut().rfind(|outcome| outcome.is_ok()) {
+                if let Some(index) = batch.outcomes.iter().rposition(Result::is_ok) {
+                    let outcome = &mut batch.outcomes[index];
+                    let mut state = requests
+                        .get(index)
+                        .and_then(|request| ConnectionState::split(&request.statements).1);
+                    if let (Some(state), Ok(results)) = (&mut state, &mut *outcome) {
+                        state.update_from_results(results);
+                    }
                     let message = format!(
                         "{} (after recomputing generated columns and indexes from the stored \
                          values); the transaction was rolled back",
@@ -47,6 +59,9 @@ impl SqliteEngine {
                     );
                     let statement = outcome.as_ref().map_or(0, Vec::len);
                     *outcome = Err(SqlError { message, statement, ..error });
+                    if let Some(state) = state {
+                        state.report(outcome);
+                    }
                 }
             }
         }

@@ -378,3 +378,16 @@ fn snapshot_is_lost_after_resync_restore_and_drop() {
         cluster.create_database();
     });
 }
+
+#[test]
+fn row_normalization_is_not_counted_as_a_change() {
+    let cluster = Cluster::start();
+    let address = &cluster.addresses()[0];
+    let (sqlite, mut stream) = (reset_tables(&cluster, address), cluster.stream(address));
+    stream.compare(&sqlite, "CREATE TABLE j (a TEXT, s AS (json_array(a)) STORED UNIQUE)");
+    stream.compare(&sqlite, "INSERT INTO j VALUES ('[1]'), (json('[2]'))");
+    // This row is a duplicate only after normalization.
+    stream.run("INSERT INTO j VALUES (json('[1]'))").unwrap_err();
+    sqlite.execute_batch("INSERT INTO j VALUES ('x'), ('x')").unwrap_err();
+    stream.assert_state(&sqlite, "a failed normalization");
+}
