@@ -112,7 +112,9 @@ impl Node {
             return !self.barrier_holds(version, scope);
         }
         let Some(link) = self.links.usable(node) else { return false };
-        if !self.links.all.get(&link).is_some_and(|link| link.speaks(Protocol::BARRIER)) {
+        let understood =
+            self.links.all.get(&link).is_some_and(|link| link.speaks(Protocol::BARRIER));
+        if !understood || self.config.protocol < Protocol::BARRIER {
             // An older release only announces its configuration version.
             return self.links.info(node).is_none_or(|info| info.version < version);
         }
