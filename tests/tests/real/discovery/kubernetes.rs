@@ -1,6 +1,6 @@
 //! The Helm chart and Kubernetes discovery against a real API server, controllers and CoreDNS.
 //!
-//! The test takes the kubelet's place: it assigns the pods' addresses, and starts each node with
+//! The test acts as scheduler and kubelet: it gives the pods addresses, and starts each node with
 //! its pod's environment, Secret and service account token. It never marks a pod as ready.
 
 use std::fs;
@@ -21,13 +21,15 @@ struct ControlPlane<'a> {
 
 impl<'a> ControlPlane<'a> {
     fn start(lab: &'a Lab) -> Self {
-        let key = lab.file("sa.key", &rcgen::KeyPair::generate().expect("a key").serialize_pem());
+        let pair = rcgen::KeyPair::generate().expect("a key");
+        let key = lab.file("sa.key", &pair.serialize_pem());
+        let public = lab.file("sa.pub", &pair.public_key_pem());
         let tokens = lab.file("tokens", "admin,admin,1,system:masters\n");
         let api_server = format!(
             "--etcd-servers=http://127.0.0.1:2379 --cert-dir=certs --bind-address={SERVER_IP} \
              --advertise-address={SERVER_IP} --endpoint-reconciler-type=none \
              --token-auth-file={tokens} --authorization-mode=RBAC --service-account-issuer=test \
-             --service-account-key-file={key} --service-account-signing-key-file={key}"
+             --service-account-key-file={public} --service-account-signing-key-file={key}"
         );
         let kubeconfig = json!({
             "clusters": [{"name": "test", "cluster": {
@@ -103,6 +105,12 @@ impl<'a> ControlPlane<'a> {
             let patch =
                 json!({"status": {"phase": "Running", "podIP": ip, "podIPs": [{"ip": ip}]}});
             let name = &node.name;
+            let binding = json!({
+                "apiVersion": "v1", "kind": "Binding",
+                "metadata": {"name": name}, "target": {"name": "worker"},
+            });
+            let binding = self.lab.file("binding.json", &binding.to_string());
+            self.kubectl(&format!("create --validate=false -f {binding}"));
             let pod = self.kubectl(&format!(
                 "patch pod {name} --subresource=status --type=merge -o json -p {patch}"
             ));
@@ -223,7 +231,7 @@ fn the_helm_chart_forms_grows_and_moves_a_cluster_and_failures_are_reported() {
         if nodes[0].is_running() {
             kubernetes.helm_upgrade(&format!("--set replicas={}", nodes.len()));
         } else {
-            kubernetes.kubectl("delete pods --all --wait=false");
+            kubernetes.kubectl("delete pods --all --force --wait=false");
         }
         kubernetes.run_pods(nodes, addresses);
     });
@@ -238,7 +246,7 @@ fn the_helm_chart_forms_grows_and_moves_a_cluster_and_failures_are_reported() {
         kubernetes.kubectl(&format!(
             "wait sts db --for=jsonpath={{.status.observedGeneration}}={generation}"
         ));
-        kubernetes.kubectl("delete pods --all --wait=false");
+        kubernetes.kubectl("delete pods --all --force --wait=false");
         kubernetes.run_pods(nodes, addresses);
     });
     let name = "db-peers.shop.svc.cluster.local";
