@@ -36,6 +36,8 @@ impl Protocol {
     pub const SQLITE_VERSIONS: Self = Self(4);
     /// Commands wait for their effect on other servers: [`crate::wire::Packet::Barrier`].
     pub const BARRIER: Self = Self(4);
+    /// Clusters with conflicting databases can merge: [`crate::wire::Packet::Merge`].
+    pub const MERGE: Self = Self(4);
     /// That of this release.
     pub const NEWEST: Self = Self(4);
 }

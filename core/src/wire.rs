@@ -6,6 +6,7 @@
 //! refused whole.
 
 mod kind;
+mod merge;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -25,6 +26,7 @@ use crate::protocol::SqliteVersion;
 use crate::raft::{Body, Message, Promise, size_of_entry};
 use crate::shard::{Hashed, Mark, Reply, SqlKind};
 pub use kind::PacketKind;
+pub use merge::{ClusterSummary, Content, DatabaseSummary, MergeMessage, MergeMode};
 
 /// The longest packet on a link, in bytes.
 pub const PACKET_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -192,6 +194,8 @@ pub enum Packet {
         /// The id of the barrier.
         id: u64,
     },
+    /// A step in merging two clusters that both hold databases.
+    Merge(MergeMessage),
 }
 
 /// The condition that a barrier waits for in addition to a configuration version.
@@ -370,6 +374,13 @@ pub enum Request {
         /// Where its servers are; at most 16.
         addresses: Vec<SocketAddr>,
     },
+    /// As `Bring`, from a server that gives way regardless of cluster sizes and ids.
+    GiveWay {
+        /// The sender's cluster.
+        cluster: ClusterId,
+        /// The databases to import, possibly none. The sender archives the rest.
+        bringing: Box<Bringing>,
+    },
 }
 
 /// The answer to a [`Request`].
@@ -461,14 +472,16 @@ pub fn decode_packet(bytes: &[u8]) -> Result<Packet, WireError> {
         Packet::Copies { copies, .. } => copies.len() <= COPIES_MAX,
         Packet::Promised { logs, .. } => logs.len() <= LOGS_MAX,
         Packet::SqliteVersions(reports) => reports.len() <= VERSIONS_MAX,
+        Packet::Merge(message) => message.is_within_bounds(),
         Packet::Hello(hello) => hello.name.len() <= 64,
         Packet::Measured { measures, .. } => measures.fits(),
         Packet::Request { request: Request::Dissolve { addresses, .. }, .. } => {
             addresses.len() <= 16
         }
-        Packet::Request { request: Request::Bring { bringing, .. }, .. } => {
-            bringing.databases.len() <= Configuration::DATABASES_MAX
-        }
+        Packet::Request {
+            request: Request::Bring { bringing, .. } | Request::GiveWay { bringing, .. },
+            ..
+        } => bringing.databases.len() <= Configuration::DATABASES_MAX,
         _ => true,
     };
     if fits { Ok(packet) } else { Err(WireError::Bound) }

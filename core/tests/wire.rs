@@ -162,6 +162,7 @@ fn others() -> Vec<Packet> {
             scope: quorate_core::wire::BarrierScope::Membership,
         },
         Packet::BarrierReached { id: 1 },
+        Packet::Merge(quorate_core::wire::MergeMessage::RequestLeadership),
     ]);
     all
 }

@@ -1,6 +1,7 @@
 //! The command line.
 
 mod interactive;
+mod membership;
 mod proxy;
 mod users;
 
@@ -13,6 +14,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use crate::exit;
 pub(crate) use interactive::{Playground, Shell};
+pub(crate) use membership::Membership;
 pub(crate) use proxy::Proxy;
 pub(crate) use users::{User, UserRole, UserToken};
 
@@ -79,6 +81,8 @@ pub(crate) enum Command {
     Backup(Backup),
     /// Replace the content of a database, or of one shard of it, by that of a file
     Restore(Restore),
+    /// Resolve a SPLIT: join the other cluster, archiving databases whose names conflict
+    Merge(crate::merge::Merge),
     /// Go on alone with what one stopped node has, after a quorum was lost for good
     Recover(Recover),
     /// Print a shell completion script
@@ -175,6 +179,8 @@ pub(crate) struct Start {
     /// back for a directory that was refused as StaleDisk
     #[arg(long)]
     pub(crate) new_identity: bool,
+    #[command(flatten)]
+    pub(crate) membership: Membership,
     /// The process that has started this one, with which it ends: for the nodes of a playground
     #[arg(long, hide = true, value_name = "PID")]
     pub(crate) ends_with: Option<u32>,

@@ -12,6 +12,7 @@ use crate::client::Client;
 use crate::exit::Failure;
 use crate::http::{ChangeAnswer, ChangeRequest, StopAnswer, ToDo};
 use crate::table::{self, Screen};
+use crate::terminal::shell_quote;
 use crate::view::StatusView;
 
 /// Clears the terminal and goes to its first line.
@@ -74,7 +75,12 @@ fn show(view: &StatusView, args: &Status, again: bool) -> Result<(), Failure> {
     } else {
         let colors = terminal && std::env::var_os("NO_COLOR").is_none();
         let width = comfy_table::Table::new().width().map(usize::from);
-        table::render(view, args.with_servers(), Screen { width, colors })
+        let data_dir = args.target.http.is_none().then(|| shell_quote(&args.target.data));
+        table::render(
+            &StatusView { data_dir, ..view.clone() },
+            args.with_servers(),
+            Screen { width, colors },
+        )
     };
     if again && !args.json {
         clear();

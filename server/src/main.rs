@@ -13,6 +13,7 @@ mod exit;
 mod gathered;
 mod http;
 mod listening;
+mod merge;
 mod playground;
 mod presence;
 mod proxy;
@@ -49,6 +50,7 @@ fn main() -> ExitCode {
         Command::Sync(args) => copies::sync(&args),
         Command::Backup(args) => copies::backup(&args),
         Command::Restore(args) => restore::restore(&args),
+        Command::Merge(args) => merge::run(&args),
         Command::Recover(args) => recover::run(&args),
         Command::Completions { shell } => commands::completions(shell),
     };

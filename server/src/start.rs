@@ -1,5 +1,6 @@
 //! `quorate start`: from flags and files to a running node, and to its end.
 
+mod advertise;
 pub(crate) mod directory;
 mod discovery;
 pub(crate) mod logging;
@@ -12,21 +13,23 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::node::LocalAccess;
+use quorate_core::node::{ArchivedShard, LocalAccess};
 use quorate_core::{ClusterId, Command, StopReason};
+use quorate_io::copies::Files;
 use quorate_io::runtime::{self, Ended, Handle, Inbox, Runtime, RuntimeError};
 use quorate_io::store::{DataDir, Follows};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
 use crate::cli::Start;
 use crate::clients;
 use crate::exit::Failure;
 use crate::http::{self, App, Tls};
 use crate::listening::{self, Listening};
+use crate::merge::ArchiveView;
 use crate::presence::{Presence, PresenceFile};
 use crate::signals;
 use crate::token::Token;
@@ -116,6 +119,7 @@ async fn node(args: &Start) -> Result<(), Failure> {
         (Some(certificate), Some(key)) => Some(Tls::load(certificate, key)?),
         _ => None,
     };
+    prepared.advertise.resolve(prepared.loopback_default).await?;
     let dir = directory::lock(args)?;
     let data = dir.path().to_owned();
     let last = Ports::read(&data);
@@ -160,6 +164,7 @@ async fn one_after_another(
     let Serving { handle, mut listening, mut for_clients, tls, end, ended } = serving;
     let http = listening.as_ref().map(|l| l.address);
     let client = for_clients.as_ref().map(|l| l.address);
+    tokio::spawn(prepared.advertise.clone().refresh(handle.clone(), http, client));
     let token = Token::of(data).map_err(|error| storage(data, &error))?;
     let warnings = prepared.warnings.clone();
     let (rules, database) = (prepared.rules.clone(), prepared.default_database.clone());
@@ -173,6 +178,7 @@ async fn one_after_another(
         let on_loopback = client.filter(|at| at.ip().is_loopback());
         setup.node.local_access =
             Some(LocalAccess { client: on_loopback, admin_token: token.hash() });
+        report_archives(data, &app);
         let runtime = Runtime::open(setup, dir).map_err(unopened)?;
         if let Some(cluster) = runtime.configuration().filter(|_| prepared.loopback_default) {
             loopback::check_members(cluster, runtime.id())?;
@@ -187,8 +193,8 @@ async fn one_after_another(
         ports.write(data).map_err(|error| storage(data, &error))?;
         let shown = |at: Option<SocketAddr>| at.map_or("off".to_owned(), |at| at.to_string());
         let (http, client) = (shown(http), shown(client));
-        let (id, name, data) = (runtime.id(), runtime.name(), data.display());
-        info!(name, %id, %address, listening = %local, http, client, %data, "node started");
+        let (id, name) = (runtime.id(), runtime.name());
+        info!(name, %id, %address, listening = %local, http, client, data = %data.display(), "node started");
         if let Some(listening) = listening.take() {
             servers.spawn(http::serve(listening, app.clone(), tls.clone(), ended.clone()));
         }
@@ -197,9 +203,13 @@ async fn one_after_another(
         }
         let Ended { reason, name, dir: left } = runtime.run(&mut inbox).await;
         dir = left;
-        let StopReason::Dissolved { from, into, addresses, committed, brings } = reason else {
+        let StopReason::Dissolved { from, into, addresses, committed, brings, archived } = reason
+        else {
             break reason;
         };
+        // Before the directory is moved: after a crash the node finds the dissolution in its log
+        // and arrives here again.
+        archive(data, &archived);
         let from = committed.then_some(from);
         let follows = Follows { was: id, name: name.clone(), from, brings: brings.is_some() };
         dir = move_on(dir, &follows, into)?;
@@ -214,6 +224,36 @@ async fn one_after_another(
     let _ = end.send(true);
     servers.join_all().await;
     ending(reason, data)
+}
+
+/// Moves the copies that another cluster's databases replace to `backup/databases`.
+fn archive(data: &Path, copies: &[ArchivedShard]) {
+    for copy @ ArchivedShard { database, shard, log, generation } in copies {
+        if let Err(error) = Files::new(data).archive(copy) {
+            error!(
+                database, shard, %error,
+                "cannot move the database to backup/databases; it is kept in the newest directory \
+                 under backup/clusters instead, as shards/{}/{generation}/copy.sqlite",
+                log.0
+            );
+        }
+    }
+}
+
+/// Logs the restore command of every permanent archive and publishes the list over HTTP.
+fn report_archives(data: &Path, app: &App) {
+    let archives =
+        Files::new(data).archives().inspect_err(|error| warn!(%error, "cannot list archives"));
+    let archives: Vec<_> =
+        archives.into_iter().flatten().map(|archive| ArchiveView::new(archive, data)).collect();
+    for ArchiveView { database, restore, .. } in &archives {
+        warn!(
+            database,
+            "database archived on joining a cluster; the archive is kept until you delete it. To \
+             replace the cluster's content with it, run `{restore}`"
+        );
+    }
+    app.archives.send_replace(archives);
 }
 
 /// Moves the contents of a dissolved node's directory aside and makes a new node in it.
@@ -260,11 +300,11 @@ fn ending(reason: StopReason, data: &Path) -> Result<(), Failure> {
              it promised. If you have the directory it was copied from, start on that one. \
              Otherwise come back as a new node, nothing is deleted: \
              quorate start --new-identity --data {data} (as the user whom the directory belongs to). If \
-             all servers were put back, do not: see docs/operations/backup.md"
+             all servers were put back, do not: see docs/operations/recovery.md"
         ))),
         StopReason::ForgottenByOthers { .. } => Err(Failure::StaleDisk(format!(
             "{reason}. The directory {data} may be the only one that holds the newest data: do NOT start it \
-             with --new-identity. Stop all servers, and see docs/operations/backup.md"
+             with --new-identity. Stop all servers, and see docs/operations/recovery.md"
         ))),
         StopReason::Removed => Err(Failure::Removed(format!(
             "{reason}. Its data directory {data} is as it was. Started again, the node asks to be \

@@ -188,25 +188,27 @@ fn reasons(view: &StatusView) -> Vec<String> {
             view.needed_by.join(", ")
         ));
     }
-    if let Some(no_quorum) = &view.no_quorum {
+    let local = view.data_dir.as_deref().map(|data| (view.name.as_str(), data));
+    if let Some(mut no_quorum) = view.no_quorum.clone() {
+        let advice = no_quorum.advice.take().map(|advice| format!(" {}.", advice.render(local)));
         reasons.push(format!(
-            "NoQuorum: {no_quorum}. Nothing can be changed until enough of them are back; if they \
-             never will be, see `quorate recover --help`."
+            "NoQuorum: {no_quorum}. Nothing can be changed.{}",
+            advice.unwrap_or_default()
         ));
     }
-    for (other, why) in &view.clashes {
-        reasons.push(format!(
-            "SPLIT: cluster {} has the same group name, and the two do not become one. Both go on \
-             serving. The reason, as the one says that has found it: {why}.",
-            short(other)
-        ));
+    if let Some(advice) = &view.join_advice {
+        reasons
+            .push(format!("NoQuorum: this node cannot join a cluster without a quorum. {advice}."));
     }
-    let unclear = |other: &&String| !view.clashes.iter().any(|(clash, _)| clash == *other);
-    for other in view.split_with.iter().filter(unclear) {
+    for other in &view.split_with {
+        let clash = view.clashes.iter().find(|(cluster, _)| cluster == other);
+        let why = clash.map_or("both have several servers and hold databases", |(_, why)| why);
+        let (other, data) = (short(other), view.data_dir.as_deref().unwrap_or("DIR"));
         reasons.push(format!(
-            "SPLIT: cluster {} has the same group name, and both hold databases or wait for some. \
-             Both go on serving; an operator must decide which one stays.",
-            short(other)
+            "SPLIT: cluster {other} has the same group name but was not merged automatically: {why}. \
+             Both keep serving. To make this cluster give way, archiving its conflicting databases \
+             and importing the rest, run `quorate merge --into {other} --data {data}`. To keep this \
+             cluster's databases instead, see `quorate status` on the other cluster."
         ));
     }
     reasons.extend(discovery_problems(view));

@@ -1,6 +1,7 @@
 //! What is asked and shown on a terminal while a command runs.
 
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
+use std::path::Path;
 
 use indicatif::ProgressStyle;
 use tokio::runtime::Runtime;
@@ -36,6 +37,13 @@ pub(crate) fn printable(text: &str) -> String {
         }
     };
     text.chars().map(shown).collect()
+}
+
+/// A path as one shell word, for commands that are printed to be copied.
+pub(crate) fn shell_quote(path: &Path) -> String {
+    let path = path.display().to_string();
+    let is_plain = path.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
+    if is_plain { path } else { format!("'{}'", path.replace('\'', r"'\''")) }
 }
 
 /// Whether somebody sits at both ends, who types and reads.

@@ -9,7 +9,7 @@ use quorate_core::configuration::{
     Configuration, CopyStatus, Registration, Role, Server, ServerStatus, ShardRef,
 };
 use quorate_core::copies::CopyReport;
-use quorate_core::node::{BootstrapBlocker, SeedSource, StuckShard};
+use quorate_core::node::{BootstrapBlocker, RecoveryAdvice, SeedSource, StuckShard};
 use quorate_core::{Counters, LogId, NoQuorum, NodeId, Protocol, State, Status};
 use quorate_io::runtime::Layout;
 use serde::{Deserialize, Serialize};
@@ -56,6 +56,12 @@ pub(crate) struct StatusView {
     pub(crate) bootstrap_blocker: Option<BootstrapBlocker>,
     /// Why the cluster would not let this node in.
     pub(crate) join_refused: Option<String>,
+    /// Set while the node cannot join because the cluster it found has no quorum.
+    #[serde(default)]
+    pub(crate) join_advice: Option<RecoveryAdvice>,
+    /// The node's shell-quoted data directory, set by `quorate status` for the commands it suggests.
+    #[serde(skip)]
+    pub(crate) data_dir: Option<String>,
     /// Other clusters of this group that hold databases, as this one does.
     pub(crate) split_with: Vec<String>,
     /// Why databases of one server cannot be brought from, or to, one of these.
@@ -241,6 +247,8 @@ impl StatusView {
             discovery: status.seed_sources.clone(),
             bootstrap_blocker: status.bootstrap_blocker,
             join_refused: status.join_refused.as_ref().map(ToString::to_string),
+            join_advice: status.join_advice.clone(),
+            data_dir: None,
             split_with: status.split_with.iter().map(ToString::to_string).collect(),
             clashes: status.clashes.iter().map(|(c, why)| (c.to_string(), why.clone())).collect(),
             expect: status.expect.map(|(missing, expected)| ExpectView { missing, expected }),

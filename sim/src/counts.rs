@@ -82,6 +82,12 @@ counts! {
     Bringings = "bringings",
     /// What was brought became the content of a shard.
     Imports = "imports",
+    /// A written shard was archived by a server that met another cluster during start-up.
+    ArchivedAtStartup = "archived-at-startup",
+    /// A shard of a never-written database was archived.
+    ArchivedUnwritten = "archived-unwritten",
+    /// A shard was archived by `quorate merge`.
+    ArchivedOnRequest = "archived-on-request",
     /// A node ended as a stale one.
     StaleDisks = "stale-disks",
     /// A node stopped in good order.

@@ -37,6 +37,8 @@ pub enum Stream {
     /// Clients that go on with another server when one is gone: which there are, what they do, their
     /// connections and what happens to those.
     Failover = 12,
+    /// Join options, and the events that make clusters with conflicting databases merge.
+    Merges = 20,
 }
 
 /// One stream.

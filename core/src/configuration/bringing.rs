@@ -405,7 +405,7 @@ fn rename(rules: &mut DatabaseRules, from: &str, to: &str) {
 }
 
 /// The holder has a place in every shard that it brings, and may decide in it.
-fn give_place(rules: &mut DatabaseRules, shards: &BTreeMap<String, LogId>, name: &str) {
+pub(super) fn give_place(rules: &mut DatabaseRules, shards: &BTreeMap<String, LogId>, name: &str) {
     let own = PlaceRule::Server(name.to_owned());
     let placed =
         |places: &[PlaceRule]| places.contains(&own) || places.contains(&PlaceRule::NewNode);

@@ -13,7 +13,7 @@ use super::document::{
 use super::rejection::{Rejection, check_server_name};
 use super::rules::{DatabaseRules, ShardRules};
 use super::users::{self, UserChange};
-use super::{databases, merging, servers};
+use super::{archiving, databases, merging, servers};
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, LogId, NodeId, Start};
 
 /// Why a server is removed.
@@ -263,6 +263,24 @@ pub enum ConfigCommand {
         /// What.
         change: UserChange,
     },
+    /// As `DissolveBringing`, but some databases are archived instead of imported. Requires
+    /// [`crate::Protocol::MERGE`].
+    DissolveArchiving {
+        /// The cluster to join.
+        into: ClusterId,
+        /// The addresses of its servers.
+        addresses: Vec<SocketAddr>,
+        /// The databases it has reserved. They must be exactly those that are not archived.
+        databases: Vec<Brought>,
+        /// The databases to archive.
+        archived: BTreeSet<DatabaseId>,
+    },
+    /// Deletes the record that a cluster has ended, so that an operator can merge the two. Requires
+    /// [`crate::Protocol::MERGE`].
+    Readmit {
+        /// The other cluster.
+        cluster: ClusterId,
+    },
 }
 
 impl ConfigCommand {
@@ -466,6 +484,10 @@ pub(super) fn transition(
         ConfigCommand::DissolveBringing { into, addresses, databases } => {
             bringing::dissolve(held, *into, addresses, databases)
         }
+        ConfigCommand::DissolveArchiving { into, addresses, databases, archived } => {
+            archiving::dissolve(held, *into, addresses, databases, archived)
+        }
+        ConfigCommand::Readmit { cluster } => Ok(archiving::readmit(held, *cluster)),
         ConfigCommand::Recover { cluster, survivor } => merging::recover(held, *cluster, *survivor),
         ConfigCommand::User { name, change } => users::transition(held, name, change),
         of_databases => databases::transition(held, of_databases),

@@ -10,6 +10,7 @@
 //! plan      moves          how memberships follow · what a change would move
 //! ```
 
+mod archiving;
 mod bringing;
 mod command;
 mod database;

@@ -352,8 +352,8 @@ pub enum Rejection {
     },
     /// Databases of these names are in both clusters.
     #[error(
-        "this cluster has databases of the same names, or keeps them for another server: {}; back up \
-         and drop one of the two of each name, in either cluster, and all others are brought",
+        "database names are in use or reserved in both clusters: {}; one side must archive or drop \
+         its database of each name",
         names.join(", ")
     )]
     NamesTaken {
@@ -527,9 +527,7 @@ pub enum Rejection {
     /// A cluster that goes on has ended, by what another one has on record.
     #[error(
         "one of the two clusters has on record that the other one has ended, which goes on with its \
-         databases: probably an old copy of a server's data directory has ended in its name. Decide \
-         which of the two is to stay, back up what only the other one holds, and start the servers of \
-         that one with --new-identity"
+         databases: probably an old copy of a server's data directory has ended in its name"
     )]
     EndedOnRecord,
     /// A node on another host asked to join a cluster that has users and the default password.

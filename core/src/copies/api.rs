@@ -6,7 +6,7 @@ use thiserror::Error;
 
 use crate::configuration::Origin;
 use crate::engine::{Fault, Note, Position};
-use crate::ids::{Generation, Index, LogId, NodeId, Term};
+use crate::ids::{Generation, Index, LinkId, LogId, NodeId, Term};
 use crate::raft::Snapshot;
 use crate::shard::{StageId, Upload};
 
@@ -317,6 +317,13 @@ pub enum CopyCall {
         /// Where it goes.
         generation: Generation,
     },
+    /// Checks whether any user table has a row: [`CopyAnswer::RowsChecked`].
+    CheckRows {
+        /// The link that the request came from; repeated in the answer.
+        link: LinkId,
+        /// The live copy.
+        live: Generation,
+    },
     /// Removes staged files. No answer.
     Unstage(Unneeded),
     /// Puts everything but the live copy away, durably: other generations to the backups, unless
@@ -398,6 +405,13 @@ pub enum CopyAnswer {
         stage: StageId,
         /// [`Fault::Missing`]: there is no such stage. [`Fault::Corrupt`]: it is of no use.
         result: Result<(), Fault>,
+    },
+    /// The answer to [`CopyCall::CheckRows`].
+    RowsChecked {
+        /// From the call.
+        link: LinkId,
+        /// Whether a row was found.
+        result: Result<bool, Fault>,
     },
     /// There is room, or not: [`Fault::Full`] says what is lacking.
     Fits {

@@ -109,6 +109,11 @@ impl MemoryFiles {
                 let result = self.place(stage, (at, &notes), generation);
                 Some(CopyAnswer::Placed { stage, result })
             }
+            CopyCall::CheckRows { link, live } => {
+                let found = self.generations.get(&live).map(Memory::has_rows);
+                let found = found.ok_or_else(|| Fault::Missing(format!("generation {live}")));
+                Some(CopyAnswer::RowsChecked { link, result: self.fail.take().map_or(found, Err) })
+            }
             CopyCall::Fits { .. } => {
                 let result = self.fail.take().map_or(Ok(()), Err);
                 Some(CopyAnswer::Fits { result })

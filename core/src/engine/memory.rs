@@ -175,6 +175,12 @@ impl Memory {
         placed
     }
 
+    /// Whether any table has a committed row.
+    #[must_use]
+    pub fn has_rows(&self) -> bool {
+        self.tables.keys().any(|name| !self.table(name).is_empty())
+    }
+
     /// The committed rows of a table.
     #[must_use]
     pub fn table(&self, name: &str) -> BTreeMap<i64, Value> {

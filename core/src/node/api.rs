@@ -9,7 +9,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{BootstrapBlocker, LocalAccess, LocalPeers, OwnCopy, SeedSource, StuckShard};
+use super::{
+    BootstrapBlocker, LocalAccess, LocalPeers, MergeError, OwnCopy, RecoveryAdvice, SeedSource,
+    StuckShard,
+};
 use crate::configuration::{
     Addresses, ConfigCommand, Configuration, Defaults, Registration, Rejection, Role,
 };
@@ -114,6 +117,41 @@ pub struct NodeConfig {
     /// ([`StopReason::Dissolved`]): another cluster may keep names for it of a time when it had fewer. With
     /// `None` it goes to any.
     pub brings_to: Option<ClusterId>,
+    /// How it joins a cluster.
+    pub join: JoinOptions,
+}
+
+/// An operator's choices about how a node joins a cluster.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct JoinOptions {
+    /// Whether conflicting databases may be archived without an operator's request.
+    pub auto_archive: bool,
+    /// The addresses given with `--join`; [`Input::Seeds`] replaces them. They identify the
+    /// cluster whose data the operator wants, and are dialled only if they are also seeds.
+    pub targets: Vec<SocketAddr>,
+    /// The role to request once after each start. A replica never bootstraps a cluster.
+    pub role: Option<Role>,
+    /// The registration to request after joining, unless the cluster lists this server by name.
+    pub registration: Option<Registration>,
+}
+
+impl Default for JoinOptions {
+    fn default() -> Self {
+        Self { auto_archive: true, targets: Vec::new(), role: None, registration: None }
+    }
+}
+
+/// A sealed copy that the adapter must archive permanently: another cluster's database replaces it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ArchivedShard {
+    /// The name of the database.
+    pub database: String,
+    /// The name of the shard.
+    pub shard: String,
+    /// The shard's log.
+    pub log: LogId,
+    /// The live copy.
+    pub generation: Generation,
 }
 
 /// A transaction for a shard of a database.
@@ -214,6 +252,8 @@ pub enum Input {
         addrs: Vec<SocketAddr>,
         /// The state of every source.
         sources: Vec<SeedSource>,
+        /// The addresses from `--join` alone: the new [`JoinOptions::targets`].
+        join_targets: Vec<SocketAddr>,
     },
     /// Somebody wants a transaction run; answered once by [`Output::SqlReply`].
     Sql {
@@ -321,6 +361,13 @@ pub enum Command {
         /// The longest time to wait.
         timeout: Duration,
     },
+    /// Dissolve this cluster into another, archiving conflicting databases and importing the rest.
+    /// [`Reply::Done`] means that the merge is in progress. The caller repeats the command until the
+    /// node has joined; otherwise the merge is cancelled after 15 seconds.
+    Merge {
+        /// The cluster that remains.
+        into: ClusterId,
+    },
     /// Any change of the document (the simulator's operators, and later commands).
     Change(ConfigCommand),
 }
@@ -386,6 +433,9 @@ pub enum CommandError {
     /// The cluster refused.
     #[error(transparent)]
     Refused(#[from] Rejection),
+    /// A merge could not start or was cancelled.
+    #[error("clusters were not merged and no database was archived: {0}")]
+    Merge(#[from] MergeError),
     /// Nobody can decide at the moment.
     #[error("no quorum: {0}")]
     NoQuorum(NoQuorum),
@@ -417,6 +467,9 @@ pub struct NoQuorum {
     pub tie_breaker: Option<String>,
     /// How many voters there are in all.
     pub voters: u32,
+    /// The way out if they cannot return; `None` during an ordinary election.
+    #[serde(default)]
+    pub advice: Option<Box<RecoveryAdvice>>,
 }
 
 impl core::fmt::Display for NoQuorum {
@@ -428,6 +481,9 @@ impl core::fmt::Display for NoQuorum {
         write!(f, "{} of {} voters are missing: {missing}", self.missing.len(), self.voters)?;
         if let Some(tie) = &self.tie_breaker {
             write!(f, "; the tie-breaker {tie} alone would be enough")?;
+        }
+        if let Some(advice) = &self.advice {
+            write!(f, ". {advice}")?;
         }
         Ok(())
     }
@@ -593,6 +649,8 @@ pub enum StopReason {
         /// What this node is called, if the new one brings its databases
         /// ([`crate::Recovered::bringing`]).
         brings: Option<NodeId>,
+        /// The copies to archive before the directory is moved.
+        archived: Vec<ArchivedShard>,
     },
     /// An operator took it out of the cluster. Started again, it asks to be let in again.
     #[error("an operator removed this server from the cluster")]
@@ -787,6 +845,8 @@ pub struct Status {
     pub bootstrap_blocker: Option<BootstrapBlocker>,
     /// The last reason for which the cluster would not let this node in.
     pub join_refused: Option<Rejection>,
+    /// Set while this node cannot join because the cluster it found has no quorum.
+    pub join_advice: Option<RecoveryAdvice>,
     /// Other clusters of this name that hold databases while this one does too.
     pub split_with: Vec<ClusterId>,
     /// Of those with one server, or if this one has one: why it cannot bring its databases. Of others: that
@@ -854,6 +914,7 @@ impl NodeConfig {
             protocol: Protocol::NEWEST,
             sqlite_version: SqliteVersion::UNREPORTED,
             brings_to: None,
+            join: JoinOptions::default(),
         }
     }
 }

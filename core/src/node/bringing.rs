@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use rand_core::Rng as _;
 
+use super::conflict::MergePlan;
 use super::document::decode_command;
 use super::merge::Other;
 use super::persist::Then;
@@ -68,9 +69,17 @@ pub(super) struct Bring {
     /// When others were last told that nothing will come.
     withdrew: BTreeMap<ClusterId, Time>,
     room: Room,
+    /// The plan being carried out, if this is more than a plain import.
+    plan: Option<MergePlan>,
+    /// A request id drawn once all shards were sealed. Only a later summary confirms the plan.
+    sealed_at: Option<u64>,
 }
 
 impl Bring {
+    fn archived(&self) -> BTreeSet<DatabaseId> {
+        self.plan.as_ref().map(MergePlan::archived).unwrap_or_default()
+    }
+
     pub(super) fn link_down(&mut self, link: LinkId) {
         if self.asked.is_some_and(|(_, over, _)| over == link) {
             self.asked = None;
@@ -121,9 +130,18 @@ impl Node {
             self.stop_bringing();
         }
         let others = self.others();
-        let target = self.bring_target(&document, &others);
-        if target.map(|other| other.cluster) != self.bring.to {
+        let prepared = self.resolve_conflicts(&document, &others);
+        let plan = self.merge.resolver.plan().cloned();
+        let target = match &plan {
+            Some(plan) => others.get(&plan.into).copied().filter(|_| prepared),
+            None => self.bring_target(&document, &others),
+        };
+        if target.map(|other| other.cluster) != self.bring.to || plan != self.bring.plan {
             self.stop_bringing();
+            if plan != self.bring.plan {
+                (self.bring.plan, self.bring.room, self.bring.next) =
+                    (plan, Room::Unknown, self.now);
+            }
             self.bring.to = target.map(|other| other.cluster);
         }
         self.bring.refused.retain(|cluster, _| others.contains_key(cluster));
@@ -154,6 +172,7 @@ impl Node {
             other.databases > 0
                 && other.coordinator.is_some()
                 && self.survives(other) == Some(false)
+                && !document.bringing.contains_key(&other.cluster)
         };
         let rank = |other: &&Other| {
             let refused_at = self.bring.refused.get(&other.cluster).map(|(_, at)| *at);
@@ -163,7 +182,7 @@ impl Node {
     }
 
     /// Whether this node alone decides everything here, and holds everything.
-    fn stands_alone(&self, document: &Configuration) -> bool {
+    pub(super) fn stands_alone(&self, document: &Configuration) -> bool {
         let me = BTreeSet::from([self.id()]);
         let alone = |raft: &crate::raft::Raft| {
             let membership = raft.membership();
@@ -206,22 +225,24 @@ impl Node {
         self.unseal();
         let (now, retry) = (self.now, self.config.timings.retry);
         let waits = self.bring.asked.is_some_and(|(_, _, at)| now.since(at) < retry * 4);
-        if waits || now < self.bring.next {
+        if waits || now < self.bring.next || self.merge.resolver.is_comparing(now, other.cluster) {
             return;
         }
         if let Some(obstacle) = self.obstacle(other.cluster, document) {
             // An offer that keeps this cluster from going is taken back: no reason for long.
             if obstacle != Rejection::Absorbing {
-                self.bring.refused.insert(other.cluster, (obstacle, now));
+                self.note_obstacle(other.cluster, obstacle);
             }
             self.bring.next = now + retry;
             return;
         }
+        let document = &document.without(&self.bring.archived());
         match self.look_for_room(document) {
             Some(true) => {}
             Some(false) => {
-                let refused = document.shards().next().map(|shard| (unusable(shard), now));
-                self.bring.refused.extend(refused.map(|refused| (other.cluster, refused)));
+                if let Some(shard) = document.shards().next() {
+                    self.note_obstacle(other.cluster, unusable(shard));
+                }
                 self.bring.next = now + ASK_AGAIN;
                 return;
             }
@@ -257,13 +278,27 @@ impl Node {
         self.bring.databases = databases;
         self.bring.asked = Some((id, link, now));
         self.bring.next = now + retry;
-        let request = Request::Bring { cluster: document.cluster, bringing };
+        let request = match self.bring.plan {
+            Some(_) => Request::GiveWay { cluster: document.cluster, bringing },
+            None => Request::Bring { cluster: document.cluster, bringing },
+        };
         self.send_packet(link, &Packet::Request { id, request });
+    }
+
+    /// Records why this cluster cannot dissolve into `cluster`.
+    fn note_obstacle(&mut self, cluster: ClusterId, obstacle: Rejection) {
+        if self.bring.plan.is_some() {
+            self.merge.resolver.fail(obstacle.clone().into());
+        }
+        self.bring.refused.insert(cluster, (obstacle, self.now));
     }
 
     /// Whether there is room for what is to be brought; `None`: the files are asked. Once this cluster has ended
     /// nobody would have its databases until there is.
     fn look_for_room(&mut self, document: &Configuration) -> Option<bool> {
+        if document.databases.is_empty() {
+            return Some(true);
+        }
         let now = self.now;
         let holds = |at: Time| now.since(at) < ROOM_HOLDS;
         match self.bring.room {
@@ -323,7 +358,7 @@ impl Node {
                 self.bring.next = now + retry;
             }
             Response::Refused(rejection) => {
-                self.bring.refused.insert(to, (rejection.clone(), now));
+                self.note_obstacle(to, rejection.clone());
                 self.bring.next = now + ASK_AGAIN;
             }
             Response::NotCoordinator { .. } | Response::Unknown => {
@@ -337,7 +372,8 @@ impl Node {
     /// cluster ends.
     fn seal_and_dissolve(&mut self, other: Other, document: &Configuration) {
         let (now, since) = (self.now, self.bring.agreed.unwrap_or(self.now));
-        let unchanged = document.is_all(&self.bring.databases);
+        let archived = self.bring.archived();
+        let unchanged = document.without(&archived).is_all(&self.bring.databases);
         if !unchanged || !self.stands_alone(document) || now.since(since) > SEAL_MAX {
             self.stop_bringing();
             self.bring.next = now + ASK_AGAIN;
@@ -357,14 +393,24 @@ impl Node {
         if !sealed {
             return;
         }
+        if self.bring.plan.is_some() {
+            let next = self.next_request();
+            if !self.merge.resolver.is_confirmed(now, *self.bring.sealed_at.get_or_insert(next)) {
+                return;
+            }
+        }
         let peers = self.links.peers();
         let of_it = peers.iter().filter(|(_, (_, info))| info.cluster == Some(other.cluster));
         let addresses = of_it.filter_map(|(node, _)| self.links.hello(*node));
         let addresses = addresses.map(|hello| hello.addresses.node).take(16).collect();
         let databases = self.bring.databases.clone();
-        let command = ConfigCommand::DissolveBringing { into: other.cluster, addresses, databases };
+        let (into, imports) = (other.cluster, !databases.is_empty());
+        let command = match self.bring.plan {
+            Some(_) => ConfigCommand::DissolveArchiving { into, addresses, databases, archived },
+            None => ConfigCommand::DissolveBringing { into, addresses, databases },
+        };
         self.bring.entry = self.propose(&command);
-        if self.bring.entry.is_some() {
+        if self.bring.entry.is_some() && imports {
             self.out.push_back(Output::Event(Event::Bringing { into: other.cluster }));
         }
     }
@@ -375,6 +421,7 @@ impl Node {
         self.bring.asked = None;
         self.bring.agreed = None;
         self.bring.entry = None;
+        self.bring.sealed_at = None;
     }
 
     fn unseal(&mut self) {
@@ -401,7 +448,13 @@ impl Node {
         open.any(|index| {
             raft.entry(Index(index)).is_some_and(|entry| match &entry.payload {
                 Payload::Data(data) => {
-                    matches!(decode_command(data), Some(ConfigCommand::DissolveBringing { .. }))
+                    matches!(
+                        decode_command(data),
+                        Some(
+                            ConfigCommand::DissolveBringing { .. }
+                                | ConfigCommand::DissolveArchiving { .. }
+                        )
+                    )
                 }
                 Payload::Empty | Payload::Membership(_) => false,
             })
@@ -446,10 +499,20 @@ impl Node {
         from: NodeId,
         cluster: ClusterId,
         bringing: &Bringing,
+        gives_way: bool,
     ) -> Result<(), Rejection> {
         let others = self.others();
         let survives = others.get(&cluster).and_then(|other| self.survives(other));
-        if self.bring.is_to_go() || survives != Some(true) || bringing.holder != from {
+        let accepts = match gives_way {
+            // Each side wants to join the other: a plan wins over a plain import, then the larger id.
+            true if self.bring.to == Some(cluster) => {
+                self.bring.agreed.is_none()
+                    && (self.bring.plan.is_none() || self.identity.cluster < Some(cluster))
+            }
+            true => !self.bring.is_to_go(),
+            false => !self.bring.is_to_go() && survives == Some(true),
+        };
+        if !accepts || self.merge.resolver.is_shrinking() || bringing.holder != from {
             return Err(Rejection::Absorbing);
         }
         Ok(())

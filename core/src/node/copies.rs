@@ -748,6 +748,7 @@ impl Node {
                 }
                 self.staging_answer(log, answer);
             }
+            CopyAnswer::RowsChecked { link, result } => self.on_rows_checked(link, log, &result),
             CopyAnswer::Fits { result } => self.on_room(log, result),
             CopyAnswer::Imported { result } => self.on_imported(log, result),
             CopyAnswer::Tidied { live, result } => self.on_tidied(log, live, result),

@@ -78,6 +78,11 @@ pub(super) struct Dialer {
 }
 
 impl Dialer {
+    /// The node that last answered at `addr`.
+    pub(super) fn node_at(&self, addr: SocketAddr) -> Option<NodeId> {
+        self.targets.get(&addr)?.node
+    }
+
     fn target(&mut self, addr: SocketAddr) -> &mut Target {
         if self.targets.len() >= ADDRESSES_MAX && !self.targets.contains_key(&addr) {
             let idle = self.targets.iter().filter(|(_, t)| t.dialing.is_none());

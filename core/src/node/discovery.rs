@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::persist::Then;
 use super::{BootstrapBlocker, Node, Output, State};
-use crate::configuration::ConfigCommand;
+use crate::configuration::{ConfigCommand, Role};
 use crate::faults::{self, Fault};
 use crate::ids::{ClusterId, ConfigVersion, LogId, NodeId};
 use crate::raft::Raft;
@@ -181,6 +181,9 @@ impl Node {
         let waited = now.since(self.discovery.since);
         if self.state != State::Discovering || !self.started || waited < timings.found_wait {
             return;
+        }
+        if self.config.join.role == Some(Role::Replica) {
+            return; // The first server of a cluster is necessarily a master.
         }
         if self.identity.brings.is_some() {
             return; // Some cluster waits for what it brings, and only that.

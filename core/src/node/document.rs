@@ -55,6 +55,7 @@ impl Node {
             let listed = document.shards_by_log();
             self.sql.shown.keep(document.cluster, &listed);
             self.adopt_shards(&document, &listed);
+            self.apply_join_options();
         }
         let Some(raft) = &mut self.raft else { return };
         if raft.applied().0 >= raft.snapshot().index.0 + self.config.limits.entries_before_snapshot

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::persist::Then;
 use super::{Event, Node, Output, State};
-use crate::configuration::{self, ConfigCommand, Rejection};
+use crate::configuration::{self, ConfigCommand, OperatorChange, Rejection};
 use crate::ids::{ClusterId, ConfigVersion, LinkId, LogId, NodeId};
 use crate::storage::{RecoveredLog, StorageOp};
 use crate::time::Time;
@@ -28,9 +28,18 @@ pub(super) struct Joining {
     pub since: ConfigVersion,
     /// The version that did not have it in: an earlier one that did is history.
     pub out_at: ConfigVersion,
+    /// The `joined` version of the membership for which the join options have taken effect.
+    options_applied: Option<ConfigVersion>,
+    /// When the join options may be requested again.
+    options_retry: Time,
 }
 
 impl Joining {
+    /// Whether join requests have found no coordinator for longer than an election takes.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.unled > 6
+    }
+
     pub(super) fn next(&self) -> Time {
         self.next
     }
@@ -44,6 +53,38 @@ impl Joining {
 }
 
 impl Node {
+    /// Requests the configured role and registration until they have taken effect. An operator's
+    /// later changes are left alone.
+    pub(super) fn apply_join_options(&mut self) {
+        let (node, options) = (self.id(), &self.config.join);
+        let Some(config) = self.document.as_ref().filter(|_| self.state == State::Member) else {
+            return;
+        };
+        // An entry that lacks the current start is out of date.
+        let Some(server) = config.servers.get(&node).filter(|s| s.start == Some(self.start)) else {
+            return;
+        };
+        if self.joining.options_applied == Some(server.joined) {
+            return;
+        }
+        let is_new = self.joining.since > ConfigVersion::ZERO
+            && !config.defaults.roles.contains_key(&server.name);
+        let role = options.role.filter(|role| *role != server.role).map(OperatorChange::Role);
+        let registration = options.registration.filter(|r| is_new && *r != server.registration);
+        if role.is_none() && registration.is_none() {
+            self.joining.options_applied = Some(server.joined);
+        } else if self.now >= self.joining.options_retry {
+            self.joining.options_retry = self.now + self.config.timings.retry;
+            for change in role.into_iter().chain(registration.map(OperatorChange::Registration)) {
+                self.begin_duty(Request::Change(ConfigCommand::Operator {
+                    node,
+                    name: None,
+                    change,
+                }));
+            }
+        }
+    }
+
     /// What peers say of themselves decides whether there is a cluster to join or to return to.
     pub(super) fn on_info(&mut self, info: &Info) {
         match self.state {

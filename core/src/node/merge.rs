@@ -1,14 +1,15 @@
 //! Two clusters of one name meet (DESIGN §4.3). The one that survives offers to absorb the other
 //! and only then asks it to dissolve; members of the other act on the committed entry alone.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use super::conflict::{Inspections, Resolver};
 use super::document::decode_command;
 use super::{Event, Node, Output, State, StopReason};
 use crate::configuration::{Absorption, ConfigCommand, Rejection};
-use crate::ids::{ClusterId, Index, LinkId, NodeId, Term};
+use crate::ids::{ClusterId, ConfigVersion, Index, LinkId, LogId, NodeId, Term};
 use crate::marks::sometimes;
 use crate::raft::Payload;
 use crate::time::Time;
@@ -44,9 +45,15 @@ pub(super) struct Merge {
     pub split_with: BTreeMap<ClusterId, Option<Rejection>>,
     /// The cluster has dissolved; this node goes at that time at the latest.
     pub dissolved: Option<Time>,
+    pub resolver: Resolver,
+    pub inspections: Inspections,
 }
 
 impl Merge {
+    pub(super) fn new(now: Time, logs_at_start: BTreeSet<LogId>) -> Self {
+        Self { resolver: Resolver::new(now, logs_at_start), ..Self::default() }
+    }
+
     pub(super) fn link_down(&mut self, link: LinkId) {
         for offer in self.offers.values_mut() {
             if offer.asked.is_some_and(|(_, over)| over == link) {
@@ -60,6 +67,7 @@ impl Merge {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Other {
     pub cluster: ClusterId,
+    pub version: ConfigVersion,
     /// How many it has, or keeps the names of.
     pub databases: u32,
     servers: u32,
@@ -102,7 +110,8 @@ impl Node {
 
     /// Whether a cluster is about that this one would itself dissolve into.
     fn is_to_go(&self, others: &BTreeMap<ClusterId, Other>) -> bool {
-        others.values().any(|o| o.coordinator.is_some() && self.survives(o) == Some(false))
+        self.merge.resolver.plan().is_some()
+            || others.values().any(|o| o.coordinator.is_some() && self.survives(o) == Some(false))
     }
 
     /// The other clusters that this one may merge with.
@@ -124,8 +133,9 @@ impl Node {
             versions.insert(cluster, info.version);
             let (databases, servers, coordinator) =
                 (info.databases, info.servers, info.coordinator);
-            let says = info.your_cluster;
-            others.insert(cluster, Other { cluster, databases, servers, coordinator, says });
+            let (says, version) = (info.your_cluster, info.version);
+            others
+                .insert(cluster, Other { cluster, version, databases, servers, coordinator, says });
         }
         others
     }
@@ -289,6 +299,9 @@ impl Node {
                 self.merge.offers.remove(cluster);
                 continue;
             }
+            if document.bringing.get(cluster).is_some_and(|awaited| awaited.databases.is_empty()) {
+                self.expire_empty_reservation(*cluster, others);
+            }
             if document.bringing.contains_key(cluster) {
                 continue; // Not this one's to take back.
             }
@@ -306,6 +319,23 @@ impl Node {
         // An offer whose entry was refused or lost is made again.
         let open = |o: &Offer| o.withdrawal.is_none() && now.since(o.seen) < limit;
         self.merge.offers.retain(|c, offer| absorbed(c) || open(offer));
+    }
+
+    /// Releases a reservation without databases once its server has disappeared. No data depends on
+    /// it, and it has no name that an operator could drop.
+    fn expire_empty_reservation(
+        &mut self,
+        cluster: ClusterId,
+        others: &BTreeMap<ClusterId, Other>,
+    ) {
+        let now = self.now;
+        let offer = self.merge.offers.entry(cluster).or_insert(Offer::new(now));
+        if others.get(&cluster).is_some_and(|other| other.coordinator.is_some()) {
+            offer.seen = now;
+        } else if now.since(offer.seen) > self.config.timings.max_no_heartbeat {
+            offer.seen = now;
+            self.expect_nothing_of(cluster);
+        }
     }
 
     /// What was said of this cluster while it was not known here whether it brings something is heeded
@@ -381,7 +411,15 @@ impl Node {
         let Some(dissolved) = &document.dissolved_into else { return };
         let (into, addresses) = (dissolved.into, dissolved.addresses.clone());
         let (from, brings) = (document.cluster, dissolved.brings.then_some(self.id()));
-        self.stop(StopReason::Dissolved { from, into, addresses, committed: true, brings });
+        let archived = self.archived_shards(document);
+        self.stop(StopReason::Dissolved {
+            from,
+            into,
+            addresses,
+            committed: true,
+            brings,
+            archived,
+        });
     }
 
     /// Whether this cluster holds a database or keeps the name of one, or may: an entry that says so may
@@ -447,7 +485,14 @@ impl Node {
             let said = self.links.hello(peer).map(|hello| hello.addresses.node);
             let addresses = said.into_iter().collect();
             sometimes!(StragglerFollows);
-            self.stop(StopReason::Dissolved { from, into, addresses, committed, brings: None });
+            self.stop(StopReason::Dissolved {
+                from,
+                into,
+                addresses,
+                committed,
+                brings: None,
+                archived: Vec::new(),
+            });
         }
     }
 }

@@ -10,9 +10,11 @@
 //! their way.
 
 mod admission;
+mod advice;
 mod api;
 mod barrier;
 mod bringing;
+mod conflict;
 mod coordinator;
 mod copies;
 mod detector;
@@ -54,10 +56,12 @@ use std::time::Duration;
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
 
+pub use advice::RecoveryAdvice;
 pub use api::{
-    Command, CommandError, Counters, DialError, Event, Input, NoQuorum, NodeConfig, Output, Reply,
-    SqlRequest, State, Status, StopReason, SyncStart, Timings,
+    ArchivedShard, Command, CommandError, Counters, DialError, Event, Input, JoinOptions, NoQuorum,
+    NodeConfig, Output, Reply, SqlRequest, State, Status, StopReason, SyncStart, Timings,
 };
+pub use conflict::MergeError;
 pub use seeds::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState};
 
 use crate::configuration::Configuration;
@@ -183,7 +187,7 @@ impl Node {
             leaving: leaving::Leaving::default(),
             coordinator: coordinator::Coordinator::default(),
             requests: requests::Requests::default(),
-            merge: merge::Merge::default(),
+            merge: merge::Merge::new(now, logs.keys().copied().collect()),
             bring: bringing::Bring::default(),
             shards: shards::Shards::default(),
             sql: sql::Sql::default(),
@@ -320,7 +324,8 @@ impl Node {
             Input::Persisted { id } => self.on_persisted(id),
             Input::StorageFailed { reason } => self.stop(StopReason::StorageFailed(reason)),
             Input::Moved { addresses } => self.on_moved(addresses),
-            Input::Seeds { addrs, sources } => {
+            Input::Seeds { addrs, sources, join_targets } => {
+                self.config.join.targets = join_targets;
                 self.config.seed_sources = sources;
                 self.config.seeds = addrs;
                 self.next_dial = self.now;
@@ -404,6 +409,7 @@ impl Node {
                 }
                 self.next_dial = self.now;
                 self.report_untrusted(link);
+                self.merge.resolver.on_contact(self.now, info.cluster);
                 self.on_info(&info);
                 if !self.stopped {
                     self.follow_dissolution(peer);
@@ -411,6 +417,7 @@ impl Node {
                 }
             }
             Packet::LocalPeers(peers) => self.on_local_peers(link, peers),
+            Packet::Merge(message) => self.on_merge_message(link, peer, message),
             Packet::Document(document) => self.on_document(*document),
             Packet::Raft { cluster, log, message } => {
                 let ours = Some(cluster) == self.identity.cluster;

@@ -149,10 +149,12 @@ impl Node {
         let enough = |tie: NodeId| {
             crate::raft::Quorum::of(raft.membership()).is_met(|node| here(node) || node == tie)
         };
+        let advice = self.recovery_advice(&missing).map(Box::new);
         let mut names: Vec<String> = missing.into_iter().map(name).collect();
         names.sort();
         Some(NoQuorum {
             missing: names,
+            advice,
             tie_breaker: tie.filter(|tie| enough(*tie)).map(name),
             voters: u32::try_from(voters.len()).unwrap_or(u32::MAX),
         })
@@ -230,6 +232,7 @@ impl Node {
             seed_sources: self.config.seed_sources.clone(),
             bootstrap_blocker: self.bootstrap_blocker(),
             join_refused: self.joining.refused.clone(),
+            join_advice: self.join_advice(),
             split_with: self.merge.split_with.keys().copied().collect(),
             clashes: (self.merge.split_with.iter())
                 .filter_map(|(other, clash)| Some((*other, clash.as_ref()?.to_string())))

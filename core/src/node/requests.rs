@@ -125,6 +125,11 @@ impl Node {
             self.start_barrier(id, version, scope, timeout);
             return;
         }
+        if let Command::Merge { into } = command {
+            let accepted = self.request_merge(into);
+            self.reply(id, accepted.map_or_else(Reply::Failed, |version| Reply::Done { version }));
+            return;
+        }
         let failed = if self.state == State::Leaving {
             Some(CommandError::Stopping)
         } else if matches!(command, Command::Stop) {
@@ -168,7 +173,8 @@ impl Node {
             Command::Stop
             | Command::Sync { .. }
             | Command::Measure { .. }
-            | Command::Barrier { .. } => {
+            | Command::Barrier { .. }
+            | Command::Merge { .. } => {
                 unreachable!("it is no change")
             }
         };
@@ -352,6 +358,7 @@ impl Node {
             return;
         }
         let leaver = matches!(what, Request::Leave).then_some(from);
+        let gives_way = matches!(what, Request::GiveWay { .. });
         let command = match what {
             Request::Join { name, addresses, dissolved_from, brings } => {
                 let start = self.links.hello(from).map(|hello| hello.start);
@@ -369,8 +376,8 @@ impl Node {
                 },
             },
             Request::Change(command) => command,
-            Request::Bring { cluster, bringing } => {
-                match self.may_take_in(from, cluster, &bringing) {
+            Request::Bring { cluster, bringing } | Request::GiveWay { cluster, bringing } => {
+                match self.may_take_in(from, cluster, &bringing, gives_way) {
                     Ok(()) => ConfigCommand::Reserve { cluster, bringing },
                     Err(rejection) => {
                         self.answer(waiter, Response::Refused(rejection));
@@ -411,6 +418,7 @@ impl Node {
             Request::Change(command) => is_server && command.is_of_operator(),
             Request::Dissolve { into: cluster, .. }
             | Request::Bring { cluster, .. }
+            | Request::GiveWay { cluster, .. }
             | Request::Unbring { cluster, .. } => {
                 self.links.info(from).is_some_and(|info| info.cluster == Some(*cluster))
             }
@@ -467,7 +475,8 @@ impl Node {
     /// Whoever wants in while this cluster is to end in another one finds that one, or comes again.
     fn is_leaving_with_all(&self, command: &ConfigCommand) -> Option<Rejection> {
         let joins = matches!(command, ConfigCommand::Join { .. });
-        (joins && self.bring.is_to_go()).then_some(Rejection::Absorbing)
+        (joins && (self.bring.is_to_go() || self.merge.resolver.is_shrinking()))
+            .then_some(Rejection::Absorbing)
     }
 
     /// A server that is away gives its name to one that joins under it: its disk was lost. One that is here

@@ -95,6 +95,7 @@ impl Node {
             self.close_silent();
             self.close_old_twins();
             self.watch_split();
+            self.apply_join_options();
             self.follow_dissolutions();
         }
         if soon >= self.discovery.next() {

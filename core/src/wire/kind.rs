@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Packet;
+use super::{Packet, Request};
 use crate::protocol::Protocol;
 use crate::raft::Body;
 
@@ -96,7 +96,7 @@ impl PacketKind {
             0..=3 | 18..=20 => Self::Links,
             4 => Self::of_log(rest),
             5 => Self::Alive,
-            6 | 7 | 21 | 22 => Self::Requests,
+            6 | 7 | 21..=23 => Self::Requests,
             8 => Self::Batches,
             9 | 12 => Self::Sql,
             10 | 11 | 17 => Self::Copies,
@@ -137,6 +137,9 @@ impl Packet {
             Self::LocalPeers(_) => Protocol::SAFE_DEFAULTS,
             Self::SqliteVersions(_) => Protocol::SQLITE_VERSIONS,
             Self::Barrier { .. } | Self::BarrierReached { .. } => Protocol::BARRIER,
+            Self::Merge(_) | Self::Request { request: Request::GiveWay { .. }, .. } => {
+                Protocol::MERGE
+            }
             _ => Protocol::FIRST,
         }
     }
@@ -167,7 +170,8 @@ impl Packet {
             Self::Request { .. }
             | Self::Response { .. }
             | Self::Barrier { .. }
-            | Self::BarrierReached { .. } => PacketKind::Requests,
+            | Self::BarrierReached { .. }
+            | Self::Merge(_) => PacketKind::Requests,
             Self::Logs { .. } => PacketKind::Batches,
             Self::Sql { .. } | Self::SqlReply { .. } => PacketKind::Sql,
             Self::Copy { .. } | Self::Copies { .. } | Self::Document(_) => PacketKind::Copies,

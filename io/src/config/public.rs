@@ -24,6 +24,14 @@ impl PublicAddress {
         fits.then(|| Self { host: host.to_owned(), port })
     }
 
+    /// All addresses of the host. Waits at most five seconds for a name server.
+    ///
+    /// # Errors
+    /// The name does not resolve.
+    pub async fn lookup(&self) -> io::Result<Vec<IpAddr>> {
+        lookup(&self.host).await
+    }
+
     /// The address to tell others, for a node that listens on `listen_port`. A name is asked for
     /// once, for at most five seconds, and its first address is taken.
     ///

@@ -8,6 +8,7 @@ use std::time::SystemTime;
 use quorate_core::Generation;
 use quorate_core::engine::Fault;
 
+use super::archive::is_permanent;
 use super::{FILE, exists, list, make_dir, name_of, remove_dir, rename, spare, sync};
 use crate::engine::{io_fault, settle};
 use crate::store::utc;
@@ -169,7 +170,8 @@ pub(super) fn shard_of(name: &str) -> Option<&str> {
 /// none that is.
 fn thin_out(of: &Path, shard: &str, newest: &Path) -> Result<(), Fault> {
     let all = list(of)?;
-    let whole = all.iter().filter(|path| !is_unfinished(path) && *path != newest);
+    let whole =
+        all.iter().filter(|path| !is_unfinished(path) && !is_permanent(path) && *path != newest);
     let of_shard = whole.filter(|path| shard_of(name_of(path)) == Some(shard));
     let mut kept: Vec<&PathBuf> = of_shard.collect();
     // What was dropped, perhaps by mistake, is not to go for what has come under its name since.

@@ -18,6 +18,7 @@
 //! synced, then its directory, then it is renamed to its generation, then that name is synced. Only
 //! then does the caller write the record, and only when that is durable is the old one put away.
 
+mod archive;
 mod backup;
 mod brought;
 mod given;
@@ -36,6 +37,7 @@ use std::path::{Path, PathBuf};
 use quorate_core::engine::Fault;
 use quorate_core::{Generation, LogId};
 
+pub use archive::Archive;
 pub use backup::{BACKUPS_MAX, retire};
 pub use brought::Former;
 pub use given::{Given, Spares};

@@ -18,6 +18,7 @@ use quorate_core::LogId;
 use quorate_core::engine::Fault;
 use tracing::warn;
 
+use super::archive::is_permanent;
 use super::backup::{is_unfinished, safe, shard_of};
 use super::{FILE, Files, exists, list, name_of, remove_dir, room};
 use crate::engine::io_fault;
@@ -37,7 +38,7 @@ const IN_VAIN: Duration = Duration::from_secs(600);
 const PART: u64 = 16 * 1024 * 1024;
 
 /// One that may go.
-struct Spare {
+pub(super) struct Spare {
     path: PathBuf,
     bytes: u64,
 }
@@ -247,7 +248,7 @@ fn total(spare: &[Spare]) -> u64 {
 }
 
 /// What may go for a copy of the shard `own` in `dir`, in the order in which it goes.
-fn spare(data: &Path, own: Option<&str>, dir: &Path) -> Result<Vec<Spare>, Fault> {
+pub(super) fn spare(data: &Path, own: Option<&str>, dir: &Path) -> Result<Vec<Spare>, Fault> {
     let disk = device(dir)?;
     let mut found = Vec::new();
     for database in list(&data.join("backup").join("databases"))? {
@@ -256,6 +257,7 @@ fn spare(data: &Path, own: Option<&str>, dir: &Path) -> Result<Vec<Spare>, Fault
         }
         let mut whole = list(&database)?;
         whole.retain(|path| is_dated(name_of(path)) && !is_unfinished(path) && path.is_dir());
+        whole.retain(|path| !is_permanent(path));
         for (at, path) in whole.iter().enumerate() {
             let Some(shard) = shard_of(name_of(path)) else { continue };
             let is_own = own == Some(&*format!("{}/{shard}", name_of(&database)));

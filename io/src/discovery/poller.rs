@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::node::{SeedSource, SeedSourceState};
+use quorate_core::node::{SeedSource, SeedSourceKind, SeedSourceState};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{JoinSet, spawn_blocking};
 use tracing::{info, warn};
@@ -25,6 +25,8 @@ const CONCURRENT_LOOKUPS: usize = 16;
 pub(crate) struct SeedUpdate {
     pub(crate) addrs: Vec<SocketAddr>,
     pub(crate) sources: Vec<SeedSource>,
+    /// The addresses that come from `--join`.
+    pub(crate) join_targets: Vec<SocketAddr>,
 }
 
 /// Sends an update whenever a source's result changes. Every update includes `fixed`, and a failing
@@ -65,7 +67,10 @@ pub(crate) async fn poll(
             warn!(found, used, "discovery returned too many addresses; narrow the filters");
             addrs.truncate(used);
         }
-        if updates.send(SeedUpdate { addrs, sources: states.clone() }).await.is_err() {
+        let joins = states.iter().zip(&known).filter(|(s, _)| s.kind == SeedSourceKind::Join);
+        let join_targets = joins.flat_map(|(_, addresses)| addresses).copied().collect();
+        if updates.send(SeedUpdate { addrs, sources: states.clone(), join_targets }).await.is_err()
+        {
             return;
         }
     }

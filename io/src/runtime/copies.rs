@@ -97,6 +97,7 @@ impl Copies {
             | CopyCall::StageOwn { .. }
             | CopyCall::Place { .. }
             | CopyCall::Fits { .. }
+            | CopyCall::CheckRows { .. }
             | CopyCall::Import { .. }
             | CopyCall::Unstage(_)
             | CopyCall::Tidy { .. } => self.receivers.call(log, call),

@@ -391,7 +391,9 @@ impl Runtime {
             Happened::Entries((log, id, result)) => Some(Input::LogRead { log, id, result }),
             Happened::Copy((log, answer)) => Some(Input::Copy { log, answer }),
             Happened::Ask(ask) => self.answer(ask),
-            Happened::Seeds(SeedUpdate { addrs, sources }) => Some(Input::Seeds { addrs, sources }),
+            Happened::Seeds(SeedUpdate { addrs, sources, join_targets }) => {
+                Some(Input::Seeds { addrs, sources, join_targets })
+            }
         }
     }
 
@@ -433,6 +435,12 @@ impl Runtime {
             Ask::Readiness(traffic, database, answer) => {
                 let _ = answer.send(self.node.readiness(traffic, database.as_deref()));
                 None
+            }
+            Ask::Advertise(ip, http, client) => {
+                let mut node = self.transport.advertised_addr();
+                node.set_ip(ip.unwrap_or(node.ip()));
+                self.listening = (http, client);
+                Some(Input::Moved { addresses: addresses(node, self.listening) })
             }
             Ask::Measures(answer) => {
                 let measures = self.node.measures(self.clock.now(), self.transport.traffic());

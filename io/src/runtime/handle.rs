@@ -1,6 +1,7 @@
 //! How the rest of the process asks a running node, and how it hears of changes.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use quorate_core::configuration::{Configuration, TokenHash};
@@ -55,6 +56,7 @@ pub struct SqlAnswer {
 }
 
 pub(super) enum Ask {
+    Advertise(Option<IpAddr>, Option<SocketAddr>, Option<SocketAddr>),
     Status(oneshot::Sender<Status>),
     Readiness(ReadyFor, Option<String>, oneshot::Sender<Result<(), NotReady>>),
     Measures(oneshot::Sender<Measures>),
@@ -119,6 +121,17 @@ pub fn channel() -> (Handle, Inbox) {
 }
 
 impl Handle {
+    /// Replaces the advertised addresses: the node's IP if given, and `http` and `client` as in
+    /// [`super::Setup`]. Does nothing if the node has stopped.
+    pub async fn advertise(
+        &self,
+        node: Option<IpAddr>,
+        http: Option<SocketAddr>,
+        client: Option<SocketAddr>,
+    ) {
+        let _ = self.asks.send(Ask::Advertise(node, http, client)).await;
+    }
+
     /// What the node knows at the moment.
     ///
     /// # Errors

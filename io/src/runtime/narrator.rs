@@ -41,11 +41,12 @@ impl Narrator {
             }
             Event::NoQuorum(no_quorum) => no_quorum_lost(no_quorum),
             Event::QuorumRestored => info!("the quorum is back: changes are decided again"),
-            Event::Split { other, clash: Some(clash) } => error!(
-                other = %other, reason = %clash,
-                "SPLIT: another cluster of this group is met, and the two do not become one, for the \
-                 reason that one of them gives. Both go on serving; as soon as it is gone they \
-                 become one"
+            Event::Split { other, clash } => error!(
+                %other, reason = clash.as_ref().map(ToString::to_string),
+                "SPLIT: another cluster of this group also holds databases; both keep serving. To \
+                 make this cluster give way, archiving its conflicting databases, run `quorate merge \
+                 --into {}` on one of its masters",
+                other.short()
             ),
             Event::Bringing { into } => warn!(
                 %into,
@@ -59,11 +60,6 @@ impl Narrator {
                 %database, %shard, %reason,
                 "a shard that this node brings cannot be put in its place; it is tried again. Nobody \
                  else has it: do not remove what lies under backup/clusters"
-            ),
-            Event::Split { other, clash: None } => error!(
-                other = %other,
-                "SPLIT: another cluster of this group is met, and both hold databases or wait for \
-                 some. Both go on serving; an operator must decide which one stays"
             ),
             Event::StalePeer { peer, reason } => warn!(
                 peer = self.name(*peer),
@@ -194,7 +190,8 @@ fn no_quorum_lost(no_quorum: &NoQuorum) {
         missing = no_quorum.missing.join(", "),
         voters = no_quorum.voters,
         enough = no_quorum.tie_breaker,
-        "NoQuorum: nothing can be changed until enough of the missing servers are back"
+        advice = no_quorum.advice.as_ref().map(ToString::to_string),
+        "NoQuorum: too few voters are reachable; nothing can be changed"
     );
 }
 

@@ -5,7 +5,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use quorate_core::configuration::{Registration, Role};
 use quorate_core::wire::BarrierScope;
-use quorate_core::{Command, CommandError, Reply, StopReason};
+use quorate_core::{ClusterId, Command, CommandError, Reply, StopReason};
 use serde::{Deserialize, Serialize};
 
 use super::body::Given;
@@ -90,6 +90,30 @@ pub(super) async fn change(
         }
     };
     Json(barrier::commit(&app, command, BarrierScope::Membership).await).into_response()
+}
+
+/// The body of `/admin/merge`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct MergeRequest {
+    /// The id of the cluster that remains, as 32 hexadecimal digits.
+    pub(crate) into: String,
+}
+
+pub(super) async fn merge(
+    State(app): State<App>,
+    Given(request): Given<MergeRequest>,
+) -> Json<ChangeAnswer> {
+    let Some(into) = ClusterId::parse(&request.into) else {
+        let error = "invalid cluster id: expected 32 hexadecimal digits".to_owned();
+        return Json(ChangeAnswer::Refused { error });
+    };
+    let reply = app.handle.command(Command::Merge { into }).await;
+    Json(answer(reply.unwrap_or(Reply::Failed(CommandError::OutcomeUnknown))))
+}
+
+pub(super) async fn archives(State(app): State<App>) -> Response {
+    Json(app.archives.borrow().clone()).into_response()
 }
 
 /// What became of a command.

@@ -71,7 +71,8 @@ impl Backend {
         let names: Vec<String> = missing.iter().map(|node| self.name_of(*node)).collect();
         format!(
             "no quorum: {needed} of the {voters} servers that count for this shard are needed, and these \
-             are not in reach: {}. Nothing was done",
+             are not in reach: {}. Nothing was done. If they cannot return, `quorate status` shows how \
+             to recover",
             names.join(", ")
         )
     }

@@ -22,6 +22,8 @@
 //! | `/admin/db` | POST | admin | makes, changes or drops a database |
 //! | `/admin/db/preview` | POST | admin | what that would move, and lose |
 //! | `/admin/server` | POST | admin | a change of one server |
+//! | `/admin/merge` | POST | admin | starts or renews a merge into another cluster |
+//! | `/admin/archives` | GET | admin | the databases that merges have archived on this node |
 //! | `/admin/stop` | POST | admin | answers when the node has stopped |
 //! | `/users` | GET | admin | who may use the cluster |
 //! | `/users` | POST | admin | a change of one user; a new token |
@@ -82,7 +84,7 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 
 pub(crate) use access::{Password, Peer, Who, client as client_let_in, rights as client_rights};
-pub(crate) use admin::{ChangeAnswer, ChangeRequest, StopAnswer, ToDo};
+pub(crate) use admin::{ChangeAnswer, ChangeRequest, MergeRequest, StopAnswer, ToDo};
 pub(crate) use copies::{CopyNews, Progress, SyncBody, SyncNews, news};
 pub(crate) use databases::{DatabaseRequest, DatabaseView};
 pub(crate) use hrana::sets_foreign_keys;
@@ -124,6 +126,8 @@ pub(crate) struct Parts {
     listeners: Arc<Semaphore>,
     news: News,
     served: Served,
+    /// The permanent archives found when the node last started or joined.
+    pub(crate) archives: tokio::sync::watch::Sender<Vec<crate::merge::ArchiveView>>,
 }
 
 /// What clients with Quorate's own protocol have been served since the start.
@@ -193,8 +197,9 @@ impl App {
         let listeners = Arc::new(Semaphore::new(EVENTS_MAX));
         let (access, hrana) = (Access::new(admin)?, Arc::new(Hrana::new(database)?));
         let news = News::follow(handle.clone());
-        let served = Served::default();
-        let parts = Parts { handle, access, hrana, warnings, rules, listeners, news, served };
+        let (served, archives) = Default::default();
+        let parts =
+            Parts { handle, access, hrana, warnings, rules, listeners, news, served, archives };
         Ok(Self(Arc::new(parts)))
     }
 
@@ -262,6 +267,8 @@ fn writing(app: &App) -> Router<App> {
 fn commanding(app: &App) -> Router<App> {
     let commands = Router::new()
         .route("/admin/stop", post(admin::stop))
+        .route("/admin/merge", post(admin::merge))
+        .route("/admin/archives", get(admin::archives))
         .route("/admin/server", post(admin::change))
         .route("/users", get(users::list).post(users::change))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX));

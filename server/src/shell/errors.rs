@@ -91,7 +91,8 @@ pub(crate) fn undone(error: &Error, layout: &Layout) -> String {
             let names: Vec<String> = missing.iter().map(|node| layout.name_of(*node)).collect();
             format!(
                 "no quorum: {needed} of the {voters} servers that count for this shard are needed, and \
-                 these are not in reach: {}. Nothing was done; start one of them",
+                 these are not in reach: {}. Nothing was done; start one of them, or see `quorate \
+                 status` for how to recover",
                 names.join(", ")
             )
         }

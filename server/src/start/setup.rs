@@ -1,7 +1,7 @@
 //! From flags, environment and files to what the node is started with.
 
 use std::fs;
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
@@ -16,6 +16,7 @@ use quorate_io::net::{self, AddressFilter, Credentials, MulticastConfig, NetConf
 use quorate_io::runtime::Setup;
 use tracing::{info, warn};
 
+use super::advertise::Advertise;
 use super::{discovery, loopback};
 use crate::cli::{Listen, Start};
 use crate::exit::Failure;
@@ -26,6 +27,7 @@ pub(super) struct Prepared {
     node: NodeConfig,
     net: NetConfig,
     discovery: Sources,
+    pub(super) advertise: Advertise,
     /// Whether the node stays on loopback because no password was given.
     pub(super) loopback_default: bool,
     /// What an operator should do something about: said in the log, and with the status.
@@ -56,6 +58,7 @@ pub(super) fn prepare(args: &Start) -> Result<Prepared, Failure> {
         loopback::check_discovery(&settings)?;
         loopback::confine(&mut net);
     }
+    let advertise = Advertise::new(args, settings.public_address.as_ref(), net.bind)?;
     let copy_rate_max = args.copy_rate.map(|megabytes| megabytes * 1_000_000);
     let node = NodeConfig {
         limits: quorate_core::Limits::default(),
@@ -75,6 +78,7 @@ pub(super) fn prepare(args: &Start) -> Result<Prepared, Failure> {
         protocol: Protocol::NEWEST,
         sqlite_version: quorate_io::engine::sqlite_version(),
         brings_to: None,
+        join: args.membership.join_options(),
     };
     let discovery = discovery::sources(args, &settings)?;
     if settings.multicast.is_none() && discovery.is_empty() {
@@ -83,7 +87,16 @@ pub(super) fn prepare(args: &Start) -> Result<Prepared, Failure> {
     let default_database = args.default_database.clone();
     let given = args.db_config.is_some();
     let rules = if given { settings.database.rules() } else { DatabaseRules::default() };
-    Ok(Prepared { node, net, discovery, loopback_default, warnings, rules, default_database })
+    Ok(Prepared {
+        node,
+        net,
+        discovery,
+        advertise,
+        loopback_default,
+        warnings,
+        rules,
+        default_database,
+    })
 }
 
 impl Prepared {
@@ -95,13 +108,12 @@ impl Prepared {
     /// For the next identity; `http` and `client`: where these listen. What only this machine reaches
     /// is told to others only where the node itself stays on the machine.
     pub(super) fn setup(&self, http: Option<SocketAddr>, client: Option<SocketAddr>) -> Setup {
-        let reached = |at: &SocketAddr| !at.ip().is_loopback() || self.net.bind.is_loopback();
         Setup {
             node: self.node.clone(),
-            net: self.net.clone(),
+            net: NetConfig { public_address: self.advertise.node(), ..self.net.clone() },
             discovery: self.discovery.clone(),
-            http: http.filter(reached),
-            client: client.filter(reached),
+            http: self.advertise.http(http),
+            client: self.advertise.client(client),
         }
     }
 
@@ -164,6 +176,9 @@ fn settings(args: &Start) -> Result<Settings, Failure> {
             )));
         }
         settings.defaults.expect = expect;
+    }
+    if let Some(strategy) = args.membership.join_options().registration {
+        settings.defaults.new_node_strategy = strategy;
     }
     Ok(settings)
 }
@@ -244,8 +259,6 @@ fn net(args: &Start, settings: &Settings) -> Result<NetConfig, Failure> {
     net.port_count = settings.port.count;
     net.reuse_address = settings.reuse_address;
     net.outbound_ports = settings.outbound_ports.iter().map(|(low, high)| *low..=*high).collect();
-    let public = settings.public_address.as_ref();
-    net.public_address = public.map(|public| public_address(public, net.bind)).transpose()?;
     net.multicast = match &settings.multicast {
         Some(multicast) => Some(MulticastConfig {
             group: multicast.group,
@@ -264,32 +277,6 @@ fn filter(patterns: &config::Patterns) -> Result<AddressFilter, Failure> {
     let parsed = patterns.0.iter().map(|pattern| pattern.to_string().parse());
     let parsed = parsed.collect::<Result<_, net::PatternError>>();
     parsed.map(AddressFilter::new).map_err(|error| Failure::Usage(error.to_string()))
-}
-
-/// Of a name that stands for several addresses, one of the kind that is listened on, and IPv4 where
-/// both are.
-fn public_address(
-    public: &config::PublicAddress,
-    bind: IpAddr,
-) -> Result<net::PublicAddress, Failure> {
-    let host = public.host.as_str();
-    let wrong = |what: &str| {
-        Failure::Usage(format!(
-            "<public-address> {host}: {what}; give an address or a name that resolves on this host"
-        ))
-    };
-    let found = (host, 0).to_socket_addrs().map_err(|error| wrong(&error.to_string()))?;
-    let v6_alone = bind.is_ipv6() && !bind.is_unspecified();
-    let (here, elsewhere): (Vec<IpAddr>, Vec<IpAddr>) =
-        found.map(|address| address.ip()).partition(|ip| ip.is_loopback() && !bind.is_loopback());
-    let best = elsewhere.into_iter().min_by_key(|ip| ip.is_ipv6() != v6_alone);
-    let ip = best.ok_or_else(|| match here.first() {
-        Some(ip) => {
-            wrong(&format!("on this host that is {ip}, where no other reaches it (see /etc/hosts)"))
-        }
-        None => wrong("it resolves to nothing"),
-    })?;
-    Ok(net::PublicAddress { ip, port: public.port })
 }
 
 #[cfg(test)]

@@ -52,6 +52,8 @@ pub(super) fn view() -> StatusView {
         discovery: vec![],
         bootstrap_blocker: None,
         join_refused: None,
+        join_advice: None,
+        data_dir: None,
         split_with: vec![],
         clashes: vec![],
         expect: None,
@@ -80,8 +82,12 @@ fn every_server_and_its_marks_are_on_one_line_each() {
 
 #[test]
 fn a_lost_quorum_names_who_is_missing() {
-    let no_quorum =
-        NoQuorum { missing: vec!["db2".into(), "db3".into()], tie_breaker: None, voters: 3 };
+    let no_quorum = NoQuorum {
+        missing: vec!["db2".into(), "db3".into()],
+        tie_breaker: None,
+        voters: 3,
+        advice: None,
+    };
     let text = render(&StatusView { no_quorum: Some(no_quorum), ..view() }, true, PIPE);
     assert!(text.contains("NoQuorum: 2 of 3 voters are missing: db2, db3"), "{text}");
     assert!(text.contains("quorum 2 of 3, LOST"), "{text}");

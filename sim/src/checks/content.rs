@@ -73,6 +73,12 @@ impl Content {
         self.no_money_is_made(at)
     }
 
+    /// Whether a table has rows, or had some before a restore. No workload deletes rows.
+    #[must_use]
+    pub fn ever_had_rows(&self) -> bool {
+        self.last.has_rows() || self.before.iter().any(|(_, content)| content.has_rows())
+    }
+
     /// A staged file becomes the content.
     fn replace(&mut self, at: Position, stage: StageId, stages: &Stages) -> Verdict {
         let Some(staged) = stages.get(&stage) else {

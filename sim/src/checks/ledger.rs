@@ -333,6 +333,11 @@ impl Ledger {
         Ok(())
     }
 
+    /// Every committed version of the configuration, oldest first.
+    pub fn history(&self) -> impl Iterator<Item = &Configuration> {
+        self.history.iter().map(AsRef::as_ref)
+    }
+
     /// The next entry is committed, by the leader of `by`: `term` is that of the entry behind the
     /// last committed one.
     ///
@@ -362,19 +367,22 @@ impl Ledger {
             }
             if let Some(document) = self.document.as_ref().filter(|held| held.version.0 > before) {
                 let document = document.clone();
-                return self.new_version(document, now);
+                let archives = matches!(command, ConfigCommand::DissolveArchiving { .. });
+                return self.new_version(document, archives, now);
             }
         }
         Ok(())
     }
 
-    fn new_version(&mut self, document: Configuration, now: u64) -> Verdict {
+    fn new_version(&mut self, document: Configuration, archives: bool, now: u64) -> Verdict {
         let brings = document.dissolved_into.as_ref().is_some_and(|ended| ended.brings);
-        if brings && document.servers.len() != 1 {
+        // `World::check_archives` verifies the archived shards.
+        let archived = if archives { document.archived_shards().count() } else { 0 };
+        if (brings || archives) && document.servers.len() != 1 {
             let detail = format!("cluster {:?} brings databases, and has others", self.cluster);
             return Err(Violation::new("brings-what-others-hold", detail));
         }
-        if document.dissolved_into.is_some() && !brings && !document.databases.is_empty() {
+        if document.dissolved_into.is_some() && !brings && document.shards().count() > archived {
             let detail = format!("cluster {:?} has dissolved with databases", self.cluster);
             return Err(Violation::new("dissolved-with-databases", detail));
         }

@@ -87,6 +87,8 @@ pub enum Order {
     Stop,
     /// Something about a database.
     Database(u8, Box<DatabaseOrder>),
+    /// Run `quorate merge` if the node reports a SPLIT.
+    Merge,
 }
 
 /// What an operator wants of a database, one of a few names.
@@ -126,7 +128,7 @@ impl Order {
                 DatabaseOrder::SetOffline(_, of, _) => Some(of),
                 _ => None,
             },
-            Self::Create(_) | Self::Drop(_) | Self::Stop => None,
+            Self::Create(_) | Self::Drop(_) | Self::Stop | Self::Merge => None,
         }
     }
 
@@ -141,7 +143,7 @@ impl Order {
                 }
                 _ => {}
             },
-            Self::Create(_) | Self::Drop(_) | Self::Stop => {}
+            Self::Create(_) | Self::Drop(_) | Self::Stop | Self::Merge => {}
         }
         self
     }

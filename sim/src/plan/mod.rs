@@ -8,6 +8,7 @@ mod case;
 mod databases;
 mod failover;
 mod hosts;
+mod merges;
 mod profile;
 mod schedule;
 mod sessions;
@@ -18,6 +19,7 @@ pub use case::{CHANCES, Case, Chance};
 pub use databases::{ClientPlan, DatabasePlan, Loner, Work};
 pub use failover::{AppPlan, FailoverPlan, Task};
 pub use hosts::{Credentials, HostPlan, Whereabouts};
+pub use merges::MergePlan;
 pub use profile::Profile;
 pub use schedule::{Due, schedule};
 pub use sessions::{NEVER_ENDS, SessionPlan};
@@ -187,6 +189,8 @@ pub struct Plan {
     pub databases: Option<DatabasePlan>,
     /// Clients that go on with another server when one is gone; only where there are databases.
     pub failover: Option<FailoverPlan>,
+    /// How clusters with conflicting databases merge.
+    pub merges: MergePlan,
     /// What happens besides what is drawn: for tests.
     pub script: Vec<Due>,
     /// Clients that ask for nothing.
@@ -225,6 +229,7 @@ impl Plan {
         {
             plan.swap_crash_every_ms = others.between(300, 5_000);
         }
+        let merges = MergePlan::draw(seed, databases.as_mut());
         let mut syncs = Dice::new(seed ^ 0x5749, Stream::Databases);
         if syncs.one_in(4)
             && let Some(plan) = &mut databases
@@ -274,6 +279,7 @@ impl Plan {
             apart,
             databases,
             failover,
+            merges,
             script: Vec::new(),
             idle_clients: BTreeSet::new(),
             schedule: None,
@@ -333,6 +339,7 @@ impl Plan {
         plan.apart = None;
         plan.databases = None;
         plan.failover = None;
+        plan.merges = MergePlan::default();
         plan.network = NetworkPlan {
             delay_min_us: 100,
             delay_max_us: 500,

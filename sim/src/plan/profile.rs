@@ -92,6 +92,7 @@ impl Profile {
         };
         if !is(&[Self::Churn]) {
             plan.ambush_every_ms = 0;
+            plan.merges.request_every_ms = 0;
             plan.workload.every_ms = 0;
         } else {
             plan.workload.every_ms = plan.workload.every_ms.max(200);

@@ -72,6 +72,7 @@ pub fn schedule(plan: &Plan) -> Vec<Due> {
     draw.ambushes(plan, &mut due);
     draw.dice = Dice::new(plan.seed ^ 0x3159, Stream::Faults);
     draw.misplacements(plan, &mut due);
+    super::merges::schedule(plan, &mut due);
     due
 }
 

@@ -20,7 +20,7 @@ pub(super) const CLASSES: [&str; 10] = [
 ];
 
 /// The names of all kinds and the place of their class, in the order of their numbers.
-pub(super) const KINDS: [(&str, u8); 45] = [
+pub(super) const KINDS: [(&str, u8); 46] = [
     ("announcement", 9),
     ("dial", 1),
     ("hello", 1),
@@ -66,6 +66,7 @@ pub(super) const KINDS: [(&str, u8); 45] = [
     ("sqlite versions", 1),
     ("barrier", 3),
     ("barrier reached", 3),
+    ("merge", 3),
 ];
 
 /// The numbers of a message.
@@ -132,6 +133,7 @@ impl From<&Packet> for Facts {
             Packet::SqliteVersions(_) => Self::of(42),
             Packet::Barrier { .. } => Self::of(43),
             Packet::BarrierReached { .. } => Self::of(44),
+            Packet::Merge(_) => Self::of(45),
         }
     }
 }

@@ -6,6 +6,7 @@
 
 mod act;
 mod ambush;
+mod archives;
 mod attempts;
 mod clients;
 mod deliver;

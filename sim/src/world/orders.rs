@@ -102,6 +102,11 @@ impl World {
             }
             Order::Drop(n) => Command::Change(ConfigCommand::DropDatabase { name: database(n) }),
             Order::Stop => Command::Stop,
+            Order::Merge => {
+                let host = &self.hosts[asked];
+                let status = host.node.as_ref()?.status(host.clock.local(self.now));
+                Command::Merge { into: *status.split_with.first()? }
+            }
             Order::Database(n, order) if let DatabaseOrder::Sync(shard, full, force) = *order => {
                 let shard = Some(shard.to_owned());
                 Command::Sync { database: database(n), shard, full, force }

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use quorate_core::configuration::Addresses;
-use quorate_core::node::{SeedSource, SeedSourceKind, SeedSourceState};
+use quorate_core::node::{JoinOptions, SeedSource, SeedSourceKind, SeedSourceState};
 use quorate_core::{
     Input, Limits, Node, NodeConfig, NodeId, Protocol, Recovered, StopReason, Window,
 };
@@ -120,7 +120,8 @@ impl World {
         host.provider_failing = false;
         let addrs: Vec<_> = host.plan.seeds.iter().chain(&host.leads_to).copied().collect();
         let sources = provider(SeedSourceState::Ok { addresses: addrs.len() });
-        self.deliver(by.host, Input::Seeds { addrs, sources }, false)
+        let join_targets = self.join_options(by.host).targets;
+        self.deliver(by.host, Input::Seeds { addrs, sources, join_targets }, false)
     }
 
     /// The host of that process has its address by now.
@@ -170,6 +171,17 @@ impl World {
             protocol: self.protocol(host),
             sqlite_version: quorate_core::SqliteVersion::UNREPORTED,
             brings_to: None,
+            join: self.join_options(host),
+        }
+    }
+
+    fn join_options(&self, host: usize) -> JoinOptions {
+        let (merges, bit) = (self.plan.merges, 1 << host);
+        let targets = (0..self.hosts.len()).filter(|_| merges.targeted & bit != 0).map(address);
+        JoinOptions {
+            auto_archive: merges.auto_archive & bit != 0,
+            targets: targets.collect(),
+            ..JoinOptions::default()
         }
     }
 
@@ -268,9 +280,10 @@ impl World {
                 return Err(Violation::new("committed-entry-contradicted", detail));
             }
             StopReason::StaleDisk(why) => return self.ended_stale(host, dir, &why.to_string()),
-            StopReason::Dissolved { from, addresses, committed, brings, .. } => {
+            StopReason::Dissolved { from, addresses, committed, brings, archived, .. } => {
                 if committed {
                     self.checks.dissolves(self.disks.get(dir), from)?;
+                    self.check_archives((host, dir), from, &archived)?;
                 }
                 self.counts.add(Count::Dissolutions);
                 self.disks.get_mut(dir).retire();

@@ -22,19 +22,25 @@ use crate::{
 /// The machine of the cluster of one server, in most worlds here.
 const SOLO: usize = 3;
 
-fn make(world: &mut World, at: usize, name: &str, id: u128, rules: DatabaseRules) -> Reply {
+pub(super) fn make(
+    world: &mut World,
+    at: usize,
+    name: &str,
+    id: u128,
+    rules: DatabaseRules,
+) -> Reply {
     let rules = Box::new(rules);
     let create = ConfigCommand::CreateDatabase { name: name.to_owned(), id: DatabaseId(id), rules };
     change(world, at, create)
 }
 
-fn change(world: &mut World, at: usize, command: ConfigCommand) -> Reply {
+pub(super) fn change(world: &mut World, at: usize, command: ConfigCommand) -> Reply {
     let id = world.command(at, Command::Change(command));
     assert!(world.until(SECOND * 6, |w| w.machines[at].replies.contains_key(&id)), "{world:?}");
     world.machines[at].replies[&id].clone()
 }
 
-fn ask(
+pub(super) fn ask(
     world: &mut World,
     at: usize,
     database: &str,
@@ -56,7 +62,7 @@ fn ask(
 }
 
 const INSERT: &str = "INSERT INTO t (k, v) VALUES (?, ?)";
-const TABLE: &str = "CREATE TABLE t (k INTEGER PRIMARY KEY, v)";
+pub(super) const TABLE: &str = "CREATE TABLE t (k INTEGER PRIMARY KEY, v)";
 
 pub(super) fn insert(world: &mut World, at: usize, database: &str, key: i64) -> SqlReply {
     let id = ask(world, at, database, "main", INSERT, key);
@@ -110,7 +116,7 @@ fn held(world: &World, at: usize, database: &str, shard: &str) -> Option<Vec<i64
 }
 
 /// Whether all machines come to hold these rows in a shard.
-fn all_hold(world: &mut World, database: &str, shard: &str, keys: &[i64]) -> bool {
+pub(super) fn all_hold(world: &mut World, database: &str, shard: &str, keys: &[i64]) -> bool {
     let count = world.machines.len();
     let whole =
         |w: &World| (0..count).all(|at| held(w, at, database, shard).as_deref() == Some(keys));
@@ -120,7 +126,7 @@ fn all_hold(world: &mut World, database: &str, shard: &str, keys: &[i64]) -> boo
     })
 }
 
-fn rows(keys: std::ops::Range<i64>) -> Vec<i64> {
+pub(super) fn rows(keys: std::ops::Range<i64>) -> Vec<i64> {
     keys.collect()
 }
 

@@ -4,6 +4,7 @@ mod admission;
 mod barrier;
 mod bringing;
 mod calm;
+mod conflicts;
 mod copies;
 mod damaged;
 mod databases;

@@ -30,7 +30,7 @@ fn report(world: &mut World, number: usize, state: SeedSourceState, seeds: &[usi
     let addrs = seeds.iter().map(|seed| world.machines[*seed].config.addresses.node).collect();
     let mut sources = world.machines[number].config.seed_sources.clone();
     sources[0].state = state;
-    world.input(number, Input::Seeds { addrs, sources });
+    world.input(number, Input::Seeds { addrs, sources, join_targets: Vec::new() });
 }
 
 fn bootstraps(world: &mut World, number: usize) -> bool {

@@ -21,7 +21,7 @@ use tracing::{info, warn};
 
 use super::CopyAnswered;
 use crate::copies::{Files, Former, Incoming};
-use crate::engine::without_panic;
+use crate::engine::{has_user_rows, without_panic};
 use crate::runtime::engines::Threads;
 
 /// How often it is looked whether the logs have room.
@@ -271,6 +271,10 @@ impl Shared {
                 let result = files.import(&self.former, to, *origin, (*at, notes));
                 Some(CopyAnswer::Imported { result })
             }
+            CopyCall::CheckRows { link, live } => Some(CopyAnswer::RowsChecked {
+                link: *link,
+                result: has_user_rows(&files.copy(log, *live)),
+            }),
             CopyCall::Fits { copies } => Some(CopyAnswer::Fits { result: files.fit(copies) }),
             CopyCall::Tidy { live, receiving, name } => {
                 let stays = |one: &Receiving| live.is_some() && (*receiving || one.stage.is_some());
@@ -309,6 +313,9 @@ fn failed(call: &CopyCall, fault: Fault) -> Option<CopyAnswer> {
         }
         CopyCall::Place { stage, .. } => {
             Some(CopyAnswer::Placed { stage: *stage, result: Err(fault) })
+        }
+        CopyCall::CheckRows { link, .. } => {
+            Some(CopyAnswer::RowsChecked { link: *link, result: Err(fault) })
         }
         CopyCall::Fits { .. } => Some(CopyAnswer::Fits { result: Err(fault) }),
         CopyCall::Import { .. } => Some(CopyAnswer::Imported { result: Err(fault) }),

@@ -1,0 +1,82 @@
+//! Dissolving a single-server cluster while archiving some of its databases.
+//!
+//! Archiving and dissolving are one log entry, so a database never leaves service unless its server
+//! is also committed to joining the cluster that replaces it.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use super::bringing::give_place;
+use super::{
+    Absorption, Applied, Brought, ConfigCommand, Configuration, Rejection, ShardRef, merging,
+};
+use crate::ids::{ClusterId, DatabaseId, NodeId};
+
+impl Configuration {
+    /// Whether the founder is the only server this cluster has ever had. False for a cluster that
+    /// shrank to one server or was recovered, either of which may hold the only current data.
+    #[must_use]
+    pub fn never_had_other_members(&self) -> bool {
+        // `turns` keeps a slot for every server that joined, except across a recovery.
+        self.turns.len() == 1 && self.departed.is_empty() && self.origin == self.cluster
+    }
+
+    /// This configuration without the given databases.
+    pub(crate) fn without(&self, databases: &BTreeSet<DatabaseId>) -> Self {
+        let mut rest = self.clone();
+        rest.databases.retain(|_, database| !databases.contains(&database.id));
+        rest
+    }
+
+    /// The shards archived by [`ConfigCommand::DissolveArchiving`]. That command records them by
+    /// removing their only copy, because the encoding of the configuration cannot gain a field.
+    pub fn archived_shards(&self) -> impl Iterator<Item = ShardRef<'_>> {
+        self.shards().filter(|shard| self.dissolved_into.is_some() && shard.shard.copies.is_empty())
+    }
+
+    /// A command that makes `node` a master of every shard of the first database where it is not.
+    pub(crate) fn next_placement_on(&self, node: NodeId) -> Option<ConfigCommand> {
+        let shard = self.shards().find(|shard| shard.masters().all(|(id, _)| id != node))?;
+        let Brought { name, id, mut rules, logs, .. } =
+            self.to_bring().into_iter().find(|database| database.id == shard.database.id)?;
+        give_place(&mut rules, &logs, &self.name_of(node));
+        Some(ConfigCommand::Configure { name, id, rules: Box::new(rules), drop: BTreeSet::new() })
+    }
+}
+
+/// Applies [`ConfigCommand::DissolveArchiving`].
+pub(super) fn dissolve(
+    config: &mut Configuration,
+    into: ClusterId,
+    addresses: &[SocketAddr],
+    imported: &[Brought],
+    archived: &BTreeSet<DatabaseId>,
+) -> Result<Applied, Rejection> {
+    if config.lone_holder().is_none() {
+        return Err(Rejection::NotAlone);
+    }
+    if !config.without(archived).is_all(imported) {
+        return Err(Rejection::BringsOther);
+    }
+    merging::end(config, into, addresses, !imported.is_empty())?;
+    for database in config.databases.values_mut().filter(|db| archived.contains(&db.id)) {
+        for shard in Arc::make_mut(database).shards.values_mut() {
+            Arc::make_mut(shard).copies.clear();
+        }
+    }
+    Ok(Applied::Changed)
+}
+
+/// Applies [`ConfigCommand::Readmit`].
+pub(super) fn readmit(config: &mut Configuration, cluster: ClusterId) -> Applied {
+    match config.absorbed.get(&cluster) {
+        Some(Absorption::Done | Absorption::Abandoned)
+            if !config.bringing.contains_key(&cluster) =>
+        {
+            config.absorbed.remove(&cluster);
+            Applied::Changed
+        }
+        _ => Applied::Unchanged,
+    }
+}

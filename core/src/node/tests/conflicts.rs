@@ -1,0 +1,330 @@
+//! Merging clusters whose databases conflict.
+
+use std::collections::BTreeSet;
+
+use super::bringing::{TABLE, all_hold, ask, change, fill, insert, make, rows};
+use super::databases::{self, answer, done};
+use super::lifecycle::{SECOND, coordinator};
+use super::merging::{apart, become_one, recover, restart_the_dissolved};
+use super::world::{STEP, World};
+use crate::configuration::{ConfigCommand, DatabaseRules, PlaceRule, Rejection, ShardRules};
+use crate::node::MergeError;
+use crate::shard::SqlKind;
+use crate::{Command, CommandError, Event, Protocol, Reply, StopReason};
+
+/// The first machine of the second cluster, where the first cluster has two servers.
+const JOINER: usize = 2;
+
+/// Two separated clusters, each with a database `demo`: rows 0..3 in the first, 10..13 in the second.
+fn conflict(first: usize, second: usize) -> World {
+    let (mut world, _) = apart(&[first, second]);
+    fill(&mut world, 0, "demo", DatabaseRules::default(), 0..3);
+    fill(&mut world, first, "demo", DatabaseRules::default(), 10..13);
+    world.run(SECOND);
+    world
+}
+
+fn restart(world: &mut World, at: usize) {
+    world.kill(at);
+    world.start(at);
+}
+
+fn point(world: &mut World, at: usize, target: usize) {
+    world.machines[at].config.join.targets = vec![world.machines[target].config.addresses.node];
+}
+
+/// Waits for a machine to dissolve and returns the durable rows of its only archived shard.
+#[track_caller]
+fn archived_rows(world: &mut World, at: usize) -> Vec<i64> {
+    assert!(world.until(SECOND * 14, |w| w.machines[at].stopped.is_some()), "{world:?}");
+    let machine = &world.machines[at];
+    let Some(StopReason::Dissolved { archived, .. }) = &machine.stopped else {
+        panic!("{world:?}")
+    };
+    let [copy] = &archived[..] else { panic!("{archived:?}") };
+    let mut file = machine.files[&copy.log].generations[&copy.generation].clone();
+    file.lose_power();
+    file.table("t").into_keys().collect()
+}
+
+#[track_caller]
+fn assert_stays_split(world: &mut World, at: usize) {
+    world.heal();
+    world.run(SECOND * 12);
+    for at in [0, at] {
+        assert_eq!(world.machines[at].stopped, None);
+        assert_eq!(world.node(at).status(world.now).split_with.len(), 1, "{world:?}");
+    }
+    let key = i64::try_from(world.now.0).unwrap();
+    assert!(done(&insert(world, at, "demo", key)));
+}
+
+fn request_merge(world: &mut World, at: usize, target: usize) -> Reply {
+    let into = world.node(target).cluster().unwrap();
+    let id = world.command(at, Command::Merge { into });
+    world.machines[at].replies[&id].clone()
+}
+
+fn await_reservation(world: &mut World) {
+    let reserved = |w: &World| !w.node(0).configuration().unwrap().bringing.is_empty();
+    assert!(world.until(SECOND * 10, reserved), "{world:?}");
+}
+
+#[test]
+fn a_starting_server_archives_conflicts_and_imports_the_rest() {
+    let mut world = conflict(2, 1);
+    fill(&mut world, JOINER, "solo", DatabaseRules::default(), 20..22);
+    restart(&mut world, JOINER);
+    world.heal();
+    assert_eq!(archived_rows(&mut world, JOINER), rows(10..13));
+    assert!(all_hold(&mut world, "demo", "main", &rows(0..3)), "{world:?}");
+    assert!(all_hold(&mut world, "solo", "main", &rows(20..22)), "{world:?}");
+    let mut events = world.machines.iter().flat_map(|machine| &machine.events);
+    assert!(!events.any(|event| matches!(event, Event::Split { .. })));
+}
+
+#[test]
+fn a_server_that_meets_the_cluster_after_startup_keeps_its_data() {
+    let mut world = conflict(2, 1);
+    point(&mut world, JOINER, 0);
+    restart(&mut world, JOINER);
+    world.run(SECOND * 11);
+    assert_stays_split(&mut world, JOINER);
+}
+
+#[test]
+fn a_cluster_that_shrank_or_was_recovered_to_one_server_keeps_its_data() {
+    for recovered in [false, true] {
+        let mut world = conflict(2, 2);
+        if !recovered {
+            world.command(JOINER, Command::RemoveServer { server: "n3".to_owned() });
+            world.run(SECOND * 3);
+        }
+        world.kill(3);
+        world.kill(JOINER);
+        if recovered {
+            recover(&mut world, JOINER);
+        }
+        point(&mut world, JOINER, 0);
+        world.start(JOINER);
+        assert_stays_split(&mut world, JOINER);
+        assert_eq!(world.node(JOINER).configuration().unwrap().servers.len(), 1);
+    }
+}
+
+#[test]
+fn opting_out_or_an_older_cluster_prevents_archiving() {
+    let mut world = conflict(2, 1);
+    world.machines[JOINER].config.join.auto_archive = false;
+    restart(&mut world, JOINER);
+    assert_stays_split(&mut world, JOINER);
+
+    world.machines[JOINER].config.join.auto_archive = true;
+    (0..2).for_each(|at| world.machines[at].config.protocol = Protocol::PROMISED);
+    (0..3).for_each(|at| restart(&mut world, at));
+    assert_stays_split(&mut world, JOINER);
+    assert_eq!(
+        request_merge(&mut world, JOINER, 0),
+        Reply::Failed(MergeError::OlderRelease.into())
+    );
+    assert!((0..2).all(|at| world.node(at).status(world.now).counters.packets_bad == 0));
+}
+
+#[test]
+fn a_cluster_without_rows_does_not_win_even_if_it_gains_rows_later() {
+    let (mut world, _) = apart(&[2, 1]);
+    fill(&mut world, 0, "demo", DatabaseRules::default(), 0..0);
+    fill(&mut world, JOINER, "demo", DatabaseRules::default(), 10..13);
+    restart(&mut world, JOINER);
+    assert_stays_split(&mut world, JOINER);
+    assert!(done(&insert(&mut world, 0, "demo", 1)));
+    assert_stays_split(&mut world, JOINER);
+}
+
+#[test]
+fn of_two_single_servers_only_one_that_points_at_the_other_gives_way() {
+    for (joiner, target, archived, kept) in [(0, 1, 0..3, 10..13), (1, 0, 10..13, 0..3)] {
+        let mut world = conflict(1, 1);
+        world.machines[joiner].config.join.targets = vec![([127, 0, 0, 9], 1).into()];
+        restart(&mut world, joiner);
+        world.heal();
+        world.run(SECOND * 5);
+        assert_eq!(world.machines[joiner].stopped, None);
+        point(&mut world, joiner, target);
+        restart(&mut world, joiner);
+        assert_eq!(archived_rows(&mut world, joiner), rows(archived));
+        assert!(all_hold(&mut world, "demo", "main", &rows(kept)), "{world:?}");
+    }
+}
+
+#[test]
+fn two_servers_that_point_at_each_other_stay_split() {
+    let mut world = conflict(1, 1);
+    for at in [0, 1] {
+        point(&mut world, at, 1 - at);
+        restart(&mut world, at);
+    }
+    assert_stays_split(&mut world, 1);
+}
+
+#[test]
+fn a_never_written_database_gives_way_on_either_side() {
+    for (written, unwritten) in [(2, 1), (1, 1), (1, 3), (2, 2)] {
+        let (mut world, _) = apart(&[written, unwritten]);
+        fill(&mut world, 0, "demo", DatabaseRules::default(), 0..3);
+        make(&mut world, written, "DEMO", 7, DatabaseRules::default());
+        world.run(SECOND * 11);
+        point(&mut world, 0, written);
+        restart(&mut world, 0);
+        world.heal();
+        assert!(
+            all_hold(&mut world, "demo", "main", &rows(0..3)),
+            "{written}+{unwritten}: {world:?}"
+        );
+    }
+}
+
+#[test]
+fn a_first_write_that_commits_during_sealing_cancels_the_merge() {
+    let (mut world, _) = apart(&[2, 1]);
+    fill(&mut world, 0, "demo", DatabaseRules::default(), 0..3);
+    make(&mut world, JOINER, "demo", 7, DatabaseRules::default());
+    world.heal();
+    await_reservation(&mut world);
+    world.machines[JOINER].engine = SECOND / 5;
+    let write = ask(&mut world, JOINER, "demo", "main", TABLE, 0);
+    assert!(done(&answer(&mut world, JOINER, write)));
+    assert_stays_split(&mut world, JOINER);
+    assert!(world.node(0).configuration().unwrap().bringing.is_empty());
+}
+
+#[test]
+fn recreating_the_remote_database_after_the_decision_cancels_the_merge() {
+    let mut world = conflict(2, 1);
+    assert_stays_split(&mut world, JOINER);
+    request_merge(&mut world, JOINER, 0);
+    await_reservation(&mut world);
+    change(&mut world, 0, ConfigCommand::DropDatabase { name: "demo".to_owned() });
+    fill(&mut world, 1, "demo", DatabaseRules::default(), 5..6);
+    world.run(SECOND * 3);
+    let changed = Reply::Failed(MergeError::DatabasesChanged.into());
+    assert_eq!(request_merge(&mut world, JOINER, 0), changed);
+    assert_stays_split(&mut world, JOINER);
+}
+
+#[test]
+fn a_crash_around_the_dissolution_leaves_every_acknowledged_write_in_the_archive() {
+    for operations in 0..8 {
+        let mut world = conflict(2, 1);
+        restart(&mut world, JOINER);
+        world.heal();
+        await_reservation(&mut world);
+        world.machines[JOINER].written = 0;
+        world.machines[JOINER].crash_after = Some(operations);
+        let mut writes = Vec::new();
+        for key in 100..600 {
+            writes.push((key, world.sql(JOINER, "demo", SqlKind::Write, databases::insert(key))));
+            world.run(STEP * 20);
+            if world.machines[JOINER].stopped.is_some() {
+                break;
+            } else if world.machines[JOINER].node.is_none() {
+                world.start(JOINER);
+            }
+        }
+        // The process also dies after dissolving, before it has moved any file.
+        world.machines[JOINER].crash_after = None;
+        world.start(JOINER);
+        writes.push((999, world.sql(JOINER, "demo", SqlKind::Write, databases::insert(999))));
+        let archived = BTreeSet::from_iter(archived_rows(&mut world, JOINER));
+        writes.retain(|(_, id)| world.machines[JOINER].answers.get(id).is_some_and(done));
+        assert!(
+            writes.iter().map(|(key, _)| *key).chain(10..13).all(|key| archived.contains(&key))
+        );
+        assert!(all_hold(&mut world, "demo", "main", &rows(0..3)), "{world:?}");
+    }
+}
+
+#[test]
+fn a_reservation_without_databases_expires_when_its_server_disappears() {
+    let mut world = conflict(2, 1);
+    restart(&mut world, JOINER);
+    world.heal();
+    await_reservation(&mut world);
+    world.kill(JOINER);
+    world.run(SECOND * 8);
+    assert!(world.node(0).configuration().unwrap().bringing.is_empty());
+}
+
+#[test]
+fn an_operator_merges_several_servers_from_a_follower_that_lacks_a_shard() {
+    for target_size in [1, 2] {
+        let mut world = conflict(target_size, 3);
+        let leader = coordinator(&world, target_size);
+        let follower = (target_size..).find(|at| *at != leader).unwrap();
+        let owner = format!("n{leader}");
+        let places = Some(vec![PlaceRule::Server(owner.clone())]);
+        let shard = ShardRules { places, owner: Some(owner), ..ShardRules::default() };
+        let rules =
+            DatabaseRules { shards: [("local".to_owned(), shard)].into(), ..Default::default() };
+        fill(&mut world, leader, "solo", rules, 20..22);
+        world.heal();
+        world.run(SECOND * 3);
+        assert!(matches!(request_merge(&mut world, follower, 0), Reply::Done { .. }));
+        assert_eq!(archived_rows(&mut world, follower), rows(10..13));
+        assert!(all_hold(&mut world, "demo", "main", &rows(0..3)), "{world:?}");
+        assert!(all_hold(&mut world, "solo", "main", &rows(20..22)), "{world:?}");
+        world.run(SECOND * 3);
+        let log = world.node(0).configuration().unwrap().databases["solo"].shards["local"].log;
+        assert_eq!(databases::keys(&world, leader, log), rows(20..22));
+    }
+}
+
+#[test]
+fn removed_servers_rejoin_when_a_merge_is_interrupted() {
+    let mut world = conflict(2, 3);
+    assert_stays_split(&mut world, JOINER);
+    request_merge(&mut world, JOINER, 0);
+    await_reservation(&mut world);
+    restart(&mut world, JOINER);
+    assert_stays_split(&mut world, JOINER);
+    assert!(world.agree(&[2, 3, 4]), "{world:?}");
+}
+
+#[test]
+fn opposite_requests_and_duplicate_server_names_are_refused() {
+    let mut world = conflict(2, 2);
+    assert_stays_split(&mut world, JOINER);
+    request_merge(&mut world, JOINER, 0);
+    request_merge(&mut world, 0, JOINER);
+    assert_stays_split(&mut world, JOINER);
+    assert_eq!(request_merge(&mut world, JOINER, 0), Reply::Failed(MergeError::Opposed.into()));
+
+    world.machines[3].config.name = Some("n1".to_owned());
+    restart(&mut world, 3);
+    world.run(SECOND * 3);
+    request_merge(&mut world, JOINER, 0);
+    world.run(SECOND * 2);
+    let Reply::Failed(CommandError::Merge(error)) = request_merge(&mut world, JOINER, 0) else {
+        panic!("{world:?}");
+    };
+    assert!(matches!(error, MergeError::Refused(Rejection::DuplicateName { .. })), "{error}");
+}
+
+#[test]
+fn an_abandoned_cluster_and_its_recovered_successor_merge_in_either_direction() {
+    for (at, target) in [(1, 0), (0, 1)] {
+        let (mut world, _) = apart(&[3]);
+        fill(&mut world, 0, "demo", DatabaseRules::default(), 0..3);
+        world.run(SECOND);
+        world.kill(0);
+        recover(&mut world, 0);
+        world.start(0);
+        world.run(SECOND * 8);
+        assert!(done(&insert(&mut world, at, "demo", 3)));
+        assert!(matches!(request_merge(&mut world, at, target), Reply::Done { .. }));
+        assert_eq!(archived_rows(&mut world, at), rows(0..4));
+        restart_the_dissolved(&mut world);
+        assert!(become_one(&mut world, 30), "{world:?}");
+        assert!(all_hold(&mut world, "demo", "main", &rows(0..3)), "{world:?}");
+    }
+}

@@ -1,0 +1,102 @@
+//! Invariants for clusters that archive databases in order to join another cluster.
+//!
+//! They are evaluated on the committed logs and the disks, not on the summaries that nodes exchange.
+
+use quorate_core::configuration::{Configuration, Database};
+use quorate_core::node::ArchivedShard;
+use quorate_core::{ClusterId, Command, Index};
+
+use super::World;
+use crate::checks::Content;
+use crate::counts::Count;
+use crate::disk::DirId;
+use crate::outcome::{Verdict, Violation};
+
+impl World {
+    /// Checks the archives of a node that stops because its cluster `from` has dissolved.
+    pub(super) fn check_archives(
+        &mut self,
+        (host, dir): (usize, DirId),
+        from: ClusterId,
+        archived: &[ArchivedShard],
+    ) -> Verdict {
+        let Some(config) = self.checks.known(from).and_then(|ledger| ledger.latest()).cloned()
+        else {
+            return Ok(());
+        };
+        let directory = self.disks.get(dir);
+        // Former members and stale copies of the directory follow without archiving.
+        let is_stale = archived.is_empty() && self.disks.is_ambiguous(directory.node);
+        let is_holder = config.servers.contains_key(&directory.node) && !is_stale;
+        let Some(into) = config.dissolved_into.as_ref().filter(|_| is_holder).map(|d| d.into)
+        else {
+            return Ok(());
+        };
+        for shard in config.archived_shards() {
+            let log = shard.shard.log;
+            let violation =
+                |name| Violation::new(name, format!("host {host}, {log:?} of {from:?}"));
+            let copy = archived.iter().find(|copy| copy.log == log);
+            let (copy, files) = copy
+                .zip(directory.engines.get(&log))
+                .ok_or_else(|| violation("archive-missing"))?;
+            let file = files
+                .held
+                .generations
+                .get(&copy.generation)
+                .ok_or_else(|| violation("archive-missing"))?;
+            if let Some(ledger) = self.checks.shard(from, log)
+                && files.is_sound(copy.generation)
+                && (file.synced_at() != ledger.content.position()
+                    || file.hash() != ledger.content.last.hash())
+            {
+                return Err(violation("archive-lacks-committed-writes"));
+            }
+            let reason =
+                self.reason_to_archive(host, &config, into, (shard.database_name, shard.database));
+            self.counts.add(reason.ok_or_else(|| violation("archived-without-cause"))?);
+        }
+        Ok(())
+    }
+
+    /// The rule that allowed `database` to be archived, as the counter for that rule.
+    fn reason_to_archive(
+        &self,
+        host: usize,
+        config: &Configuration,
+        into: ClusterId,
+        (name, database): (&str, &Database),
+    ) -> Option<Count> {
+        let any_shard = |cluster, database: &Database, test: fn(&Content) -> bool| {
+            let mut ledgers =
+                database.shards.values().filter_map(|s| self.checks.shard(cluster, s.log));
+            ledgers.any(|ledger| test(&ledger.content))
+        };
+        let is_written = |content: &Content| content.position().index > Index::ZERO;
+        let target = self.checks.known(into)?;
+        let replacements =
+            || target.history().filter_map(|c| Some((c.servers.len(), c.databases.get(name)?)));
+        replacements().next()?;
+        if self.issued.iter().any(|issued| issued.command == Command::Merge { into }) {
+            return Some(Count::ArchivedOnRequest);
+        }
+        // A cloned directory may complete a merge that was decided with another host's options.
+        let cloned = config.servers.keys().any(|node| self.disks.is_ambiguous(*node));
+        let is_set = |hosts: u32| cloned || hosts & (1 << host) != 0;
+        if !is_set(self.plan.merges.auto_archive) {
+            return None;
+        }
+        if !any_shard(config.cluster, database, is_written) {
+            return Some(Count::ArchivedUnwritten);
+        }
+        let own = self.checks.known(config.cluster)?;
+        let always_alone = own.base() == Index::ZERO && own.history().all(|c| c.servers.len() == 1);
+        let restarted =
+            config.servers.values().all(|s| s.start.is_some_and(|start| start.number > 1));
+        let outranked = replacements().any(|(servers, other)| {
+            (is_set(self.plan.merges.targeted) && any_shard(into, other, is_written))
+                || (servers > 1 && any_shard(into, other, Content::ever_had_rows))
+        });
+        (always_alone && restarted && outranked).then_some(Count::ArchivedAtStartup)
+    }
+}

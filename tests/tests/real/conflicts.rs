@@ -1,0 +1,222 @@
+//! Joining with existing data, resolving a SPLIT, and following the advice after quorum loss.
+
+use std::time::Duration;
+
+use quorate_tests::{Lab, Node, eventually, holds_for};
+use serde_json::json;
+
+use super::databases::{SETTLE, data, post};
+
+/// Starts the nodes with these numbers as a cluster in a group of their own.
+fn separate_cluster(lab: &Lab, numbers: &[usize]) -> Vec<Node> {
+    let mut nodes: Vec<Node> = numbers.iter().map(|number| lab.node(*number)).collect();
+    nodes.iter_mut().for_each(|node| node.start_with(&["--group", "elsewhere"]));
+    lab.one_cluster(&nodes);
+    nodes
+}
+
+fn cluster(lab: &Lab, count: usize) -> Vec<Node> {
+    let mut nodes = lab.nodes(count);
+    nodes.iter_mut().for_each(Node::start);
+    lab.one_cluster(&nodes);
+    nodes
+}
+
+#[track_caller]
+fn run(lab: &Lab, node: &Node, args: &[&str]) -> String {
+    let (code, output) = lab.run(1, &[args, &["--data", &data(node)]].concat());
+    assert_eq!(code, 0, "{args:?}: {output}");
+    output
+}
+
+#[track_caller]
+fn execute(node: &Node, database: &str, sql: &str) {
+    eventually(sql, SETTLE, || {
+        match post(node, &format!("/db/{database}/execute"), &json!({ "sql": sql }))? {
+            (200, _) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+}
+
+fn create(lab: &Lab, node: &Node, database: &str, row: i64) {
+    run(lab, node, &["db", "create", database]);
+    execute(node, database, &format!("CREATE TABLE IF NOT EXISTS t AS SELECT {row} AS id"));
+}
+
+#[track_caller]
+fn await_row<'a>(nodes: impl IntoIterator<Item = &'a Node>, database: &str, row: i64) {
+    for node in nodes {
+        eventually(&format!("{} has row {row} in {database}", node.name), SETTLE, || {
+            let query = json!({ "sql": "SELECT id FROM t" });
+            let (_, body) = post(node, &format!("/db/{database}/query"), &query)?;
+            (body["results"][0]["rows"] == json!([[row]])).then_some(()).ok_or(body.to_string())
+        });
+    }
+}
+
+#[track_caller]
+fn await_status(lab: &Lab, node: &Node, expected: &str) -> String {
+    eventually(&format!("the status of {} says '{expected}'", node.name), SETTLE, || {
+        let (_, status) = lab.run(1, &["status", "--data", &data(node)]);
+        if status.contains(expected) { Ok(status) } else { Err(status) }
+    })
+}
+
+/// Runs the `quorate SUBCOMMAND …` that `message` suggests, exactly as printed, plus `extra`.
+#[track_caller]
+fn follow(lab: &Lab, message: &str, subcommand: &str, extra: &[&str]) -> String {
+    let start = message.find(&format!("quorate {subcommand} ")).expect(message);
+    let command = message[start..].split(['`', '\n']).next().expect("a command");
+    let args: Vec<&str> = command.split(' ').skip(1).chain(extra.iter().copied()).collect();
+    let (code, output) = lab.run(1, &args);
+    assert_eq!(code, 0, "{command}: {output}");
+    output
+}
+
+#[track_caller]
+fn assert_stays_split(lab: &Lab, node: &Node) -> String {
+    let status = await_status(lab, node, "SPLIT");
+    holds_for("the node stays in its own cluster", Duration::from_secs(2), || {
+        if node.data.join("backup/clusters").exists() { Err(node.log()) } else { Ok(()) }
+    });
+    status
+}
+
+#[test]
+fn a_joining_node_archives_its_database_and_prints_a_restore_command_that_works() {
+    let lab = Lab::loopback();
+    let mut nodes = cluster(&lab, 2);
+    create(&lab, &nodes[0], "demo", 1);
+    nodes.extend(separate_cluster(&lab, &[3]));
+    create(&lab, &nodes[2], "demo", 2);
+    create(&lab, &nodes[2], "solo", 3);
+    nodes[2].kill();
+    nodes[2].start();
+    lab.one_cluster(&nodes);
+    await_row(&nodes, "demo", 1);
+    await_row(&nodes, "solo", 3);
+
+    let log = nodes[2].log();
+    assert!(log.contains("backup/databases/demo/") && !log.contains("databases/solo"), "{log}");
+    follow(&lab, &log, "restore", &["--yes"]);
+    await_row(&nodes, "demo", 2);
+}
+
+#[test]
+fn of_two_single_servers_only_the_one_started_with_join_gives_way() {
+    let lab = Lab::loopback();
+    let mut nodes = cluster(&lab, 1);
+    create(&lab, &nodes[0], "demo", 1);
+    nodes.extend(separate_cluster(&lab, &[2]));
+    create(&lab, &nodes[1], "demo", 2);
+    nodes[1].kill();
+    nodes[1].start();
+    assert_stays_split(&lab, &nodes[1]);
+    nodes[1].kill();
+    nodes[1].start_with(&["--join", "localhost:2434"]);
+    lab.one_cluster(&nodes);
+    await_row(&nodes, "demo", 1);
+}
+
+#[test]
+fn empty_tables_or_the_opt_out_leave_a_split_that_the_suggested_command_resolves() {
+    let lab = Lab::loopback();
+    let mut nodes = cluster(&lab, 2);
+    create(&lab, &nodes[0], "demo", 1);
+    execute(&nodes[0], "demo", "DELETE FROM t");
+    execute(&nodes[0], "demo", "CREATE VIRTUAL TABLE IF NOT EXISTS words USING fts5(word)");
+    nodes.extend(separate_cluster(&lab, &[3]));
+    create(&lab, &nodes[2], "demo", 2);
+    nodes[2].kill();
+    nodes[2].start();
+    assert_stays_split(&lab, &nodes[2]);
+
+    nodes[2].kill();
+    execute(&nodes[0], "demo", "REPLACE INTO t (rowid, id) VALUES (1, 1)");
+    nodes[2].start_with(&["--no-auto-archive"]);
+    let status = assert_stays_split(&lab, &nodes[2]);
+    await_row(&nodes[2..], "demo", 2);
+    follow(&lab, &status, "merge", &[]);
+    lab.one_cluster(&nodes);
+    await_row(&nodes, "demo", 1);
+}
+
+#[test]
+fn a_never_written_database_gives_way_to_a_single_server_with_data() {
+    let lab = Lab::loopback();
+    let mut nodes = cluster(&lab, 2);
+    run(&lab, &nodes[0], &["db", "create", "demo"]);
+    nodes.extend(separate_cluster(&lab, &[3]));
+    create(&lab, &nodes[2], "demo", 2);
+    nodes[2].kill();
+    nodes[2].start();
+    await_row(&nodes, "demo", 2);
+    lab.one_cluster(&nodes);
+}
+
+#[test]
+fn a_cluster_that_shrank_to_one_keeps_its_data_and_the_larger_one_can_merge_into_it() {
+    let lab = Lab::loopback();
+    let mut shrunk = separate_cluster(&lab, &[4, 5]);
+    run(&lab, &shrunk[0], &["server", "set-dynamic", "n5"]);
+    shrunk[1].stop();
+    lab.one_cluster(&shrunk[..1]);
+    create(&lab, &shrunk[0], "demo", 2);
+    let mut nodes = cluster(&lab, 3);
+    create(&lab, &nodes[0], "demo", 1);
+    create(&lab, &nodes[0], "other", 3);
+    shrunk[0].kill();
+    shrunk[0].start();
+    assert_stays_split(&lab, &shrunk[0]);
+
+    let view = lab.one_cluster(&nodes);
+    let follower = nodes.iter().find(|node| Some(&*node.name) != view.coordinator_name());
+    let status = await_status(&lab, follower.expect("a follower"), "SPLIT");
+    let report = follow(&lab, &status, "merge", &["--timeout", "90"]);
+    nodes.push(shrunk.remove(0));
+    lab.one_cluster(&nodes);
+    await_row(&nodes, "demo", 2);
+    await_row(&nodes, "other", 3);
+    follow(&lab, &report, "restore", &["--yes"]);
+    await_row(&nodes, "demo", 1);
+}
+
+#[test]
+fn the_advice_after_the_tie_breaker_loses_its_disk_restores_the_cluster() {
+    let lab = Lab::loopback();
+    let dynamic = lab.dynamic();
+    let mut nodes: Vec<Node> =
+        (1..=3).map(|n| lab.node(n).with(["--db-config", &dynamic])).collect();
+    nodes.iter_mut().for_each(Node::start);
+    lab.one_cluster(&nodes);
+    create(&lab, &nodes[0], "demo", 1);
+    await_row(&nodes, "demo", 1);
+    nodes[2].stop();
+    let view = lab.one_cluster(&nodes[..2]);
+    execute(&nodes[0], "demo", "UPDATE t SET id = 2");
+    await_row(&nodes[..2], "demo", 2);
+    let (lost, survivor) = if view.tie_breaker() == Some("n1") { (0, 1) } else { (1, 0) };
+    nodes[lost].kill();
+    std::fs::remove_dir_all(&nodes[lost].data).expect("the disk is wiped");
+    nodes[lost].start();
+    nodes[2].start();
+
+    // Every node names the survivor, including the empty one and the one with outdated data.
+    for node in &nodes {
+        await_status(&lab, node, &format!("` on {} only", nodes[survivor].name));
+    }
+    let wiped = format!("{} restarted with an empty data directory", nodes[lost].name);
+    let advice = await_status(&lab, &nodes[survivor], &wiped);
+    assert!(nodes[survivor].log().contains("quorate recover --unsafe"));
+    nodes[survivor].stop();
+    follow(&lab, &advice, "recover", &[]);
+    nodes[survivor].start();
+    lab.one_cluster(&nodes[..2]);
+
+    let advice = await_status(&lab, &nodes[2], "already been recovered");
+    follow(&lab, &advice, "merge", &["--timeout", "90"]);
+    lab.one_cluster(&nodes);
+    execute(&nodes[lost], "demo", "UPDATE t SET id = 3 WHERE id = 2");
+    await_row(&nodes, "demo", 3);
+}

@@ -1,0 +1,136 @@
+//! `--advertise*`, `--role` and `--new-node-strategy`.
+
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::path::Path;
+use std::process::Child;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use quorate_tests::{Lab, Node, Over, eventually, holds_for};
+
+use super::clients::{connect, token_of};
+use super::databases::{SETTLE, data, with_database_on};
+
+/// Forwards `port + 10000` on all interfaces to `port` on loopback, as a NAT port mapping does.
+fn forward(port: u16, done: &AtomicBool) {
+    let listener = TcpListener::bind(("0.0.0.0", port + 10_000)).expect("a free port");
+    listener.set_nonblocking(true).expect("a non-blocking socket");
+    while !done.load(Ordering::Relaxed) {
+        let Ok((outer, _)) = listener.accept() else {
+            std::thread::sleep(Duration::from_millis(10));
+            continue;
+        };
+        let Ok(inner) = TcpStream::connect(("127.0.0.1", port)) else { continue };
+        for ends in [[&outer, &inner], [&inner, &outer]] {
+            let [mut from, mut to] = ends.map(|end| end.try_clone().expect("a descriptor"));
+            std::thread::spawn(move || {
+                let _ = to.set_nodelay(true);
+                let _ = std::io::copy(&mut from, &mut to);
+                let _ = to.shutdown(Shutdown::Both);
+            });
+        }
+    }
+}
+
+#[test]
+fn a_client_outside_nat_fails_over_to_the_advertised_addresses() {
+    let (lab, done) = (&Lab::wired(4), &AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        let _stop_forwarding = Over(done);
+        let nodes = (1..=3).map(|host| {
+            let mut node = lab.node(host);
+            for (flag, port) in
+                [("--advertise", 2434), ("--advertise-http", 2480), ("--advertise-client", 2424)]
+            {
+                scope.spawn(move || lab.inside(host, move || forward(port, done)));
+                node = node.with([flag, &format!("10.77.0.{host}:1{port}")]);
+            }
+            node
+        });
+        let mut nodes = with_database_on(lab, nodes.collect());
+        let token = token_of(lab, &nodes[0], "root", "admin");
+        let view = lab.one_cluster(&nodes);
+        let second = view.server("n2").expect("a member");
+        assert_eq!(second.address, "10.77.0.2:12434");
+        let http = format!("http://{}", second.http.as_ref().expect("an HTTP address"));
+        let (code, status) = lab.run(4, &["status", "--http", &http, "--token", &token]);
+        assert!(code == 0 && status.contains("asked n2"), "{status}");
+
+        let url = format!("quorate://10.77.0.1:12424/demo?token={token}&timeout-ms=30000");
+        lab.run_async(4, async || {
+            let client = connect(&url).await;
+            client.execute("INSERT INTO t VALUES (1, 1, 1)", ()).await.unwrap();
+            nodes[0].kill();
+            client.execute("INSERT INTO t VALUES (2, 1, 2)", ()).await.unwrap();
+        });
+    });
+}
+
+struct KillOnDrop(Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn an_advertised_name_is_retried_until_it_resolves_and_followed_when_it_changes() {
+    let lab = Lab::loopback();
+    let hosts = lab.file("hosts", "");
+    let xml =
+        "<hazelcast><network><public-address>late.test:7000</public-address></network></hazelcast>";
+    let (config, dir) = (lab.file("hazelcast.xml", xml), data(&lab.node(1)));
+    let log = lab.path("late.log");
+    let script = r#"mount --bind "$0" /etc/hosts && exec "$@" 1>&2"#;
+    let mut command = lab.command_of(1, Path::new("unshare"));
+    command.args(["-m", "sh", "-c", script, &hosts]).arg(quorate_tests::binary::quorate());
+    command.args(["start", "--config", &config, "--data", &dir]);
+    command.env("QUORATE_ADVERTISE_HTTP", "late.test");
+    command.stderr(std::fs::File::create(&log).expect("a log file"));
+    let _node = KillOnDrop(command.spawn().expect("the node starts"));
+    eventually("the node waits for the name", SETTLE, || {
+        let log = std::fs::read_to_string(&log).unwrap_or_default();
+        if log.contains("does not resolve yet") { Ok(()) } else { Err(log) }
+    });
+    for ip in ["192.0.2.1", "192.0.2.2"] {
+        std::fs::write(&hosts, format!("{ip} late.test\n")).expect("the hosts file");
+        eventually("the address is published", SETTLE, || {
+            let (_, status) = lab.run(1, &["status", "--json", "--data", &dir]);
+            let published =
+                [7000, 2480].iter().all(|port| status.contains(&format!("{ip}:{port}")));
+            if published { Ok(()) } else { Err(status) }
+        });
+    }
+}
+
+#[test]
+fn role_and_strategy_flags_decide_how_a_server_is_registered() {
+    let lab = Lab::loopback();
+    let mut nodes = [
+        lab.node(1).with(["--role", "replica"]),
+        lab.node(2).with(["--new-node-strategy", "dynamic"]),
+        lab.node(3).with(["--new-node-strategy", "static"]),
+    ];
+    let await_server = |node: &Node, role: &str, registration: &str| {
+        lab.until(node, &format!("is a {registration} {role}"), |view| {
+            view.server(&node.name).is_some_and(|server| {
+                (&*server.role, &*server.registration, server.voter)
+                    == (role, registration, role == "master")
+            })
+        })
+    };
+    nodes[0].start();
+    lab.until(&nodes[0], "is running", |_| true);
+    holds_for("a replica bootstraps no cluster", Duration::from_secs(2), || {
+        nodes[0].view()?.cluster.map_or(Ok(()), Err)
+    });
+    nodes[1].start();
+    await_server(&nodes[0], "replica", "dynamic");
+    nodes[2].start();
+    await_server(&nodes[2], "master", "static");
+    nodes[2].stop();
+    nodes[2].start_with(&["--role", "replica"]);
+    await_server(&nodes[2], "replica", "static");
+}
