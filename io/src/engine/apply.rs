@@ -21,10 +21,19 @@ use super::sequences;
 use super::tables::{Table, TableError, quoted};
 use super::watch::STEPS;
 
+/// Lists the tables with a foreign key whose child or parent column is generated.
+const CHILDREN_OF_GENERATED_KEYS: &str = r#"
+    SELECT DISTINCT t.name FROM sqlite_schema t, pragma_foreign_key_list(t.name) k
+    WHERE t.type = 'table' AND (
+        k."from" IN (SELECT name FROM pragma_table_xinfo(t.name) WHERE hidden > 1)
+        OR k."to" COLLATE NOCASE IN (SELECT name FROM pragma_table_xinfo(k."table") WHERE hidden > 1))"#;
+
 /// The connection that applies, and what it has learnt of the tables.
 pub(super) struct Applier {
     pub(super) conn: Connection,
     tables: HashMap<Box<str>, Arc<Target>>,
+    /// Cached result of [`CHILDREN_OF_GENERATED_KEYS`].
+    children_of_generated_keys: Option<Vec<String>>,
 }
 
 /// How the checksums of STORED generated values are handled while one entry is applied.
@@ -90,7 +99,7 @@ pub(super) struct Applied {
 
 impl Applier {
     pub(super) fn new(conn: Connection) -> Self {
-        Self { conn, tables: HashMap::new() }
+        Self { conn, tables: HashMap::new(), children_of_generated_keys: None }
     }
 
     /// What is being applied is undone once `closing` is set; the log holds it.
@@ -108,6 +117,7 @@ impl Applier {
     /// The schema may be another one.
     fn forget_schema(&mut self) {
         self.tables.clear();
+        self.children_of_generated_keys = None;
         self.conn.flush_prepared_statement_cache();
     }
 
@@ -151,6 +161,7 @@ impl Applier {
         run(&self.conn, BEGIN_WRITING).map_err(|error| fault(&error))?;
         let (mut applied, mut stored) = (Applied::default(), StoredChecksums::Recorded(Vec::new()));
         // Generated values may differ from the ones that the executor checked.
+        let violations = self.generated_key_violations(meta).map_err(|error| stop(&error))?;
         self.ignore_checks(false)?;
         let result = self.segments(effects, meta, &mut applied, &mut stored);
         self.ignore_checks(true)?;
@@ -159,10 +170,31 @@ impl Applier {
             Failure::Conflict(reason) => refusal(SqlErrorKind::Engine, reason),
             Failure::Unreadable(Unreadable(reason)) => refusal(SqlErrorKind::Engine, reason),
         })?;
+        if self.generated_key_violations(meta).map_err(|error| stop(&error))? > violations {
+            let code = rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_CONSTRAINT_FOREIGNKEY);
+            let message = Some("FOREIGN KEY constraint failed".to_owned());
+            return Err(stop(&Error::SqliteFailure(code, message)));
+        }
         if let StoredChecksums::Recorded(checksums) = stored {
             effects::prepend_stored_checksums(effects, &checksums);
         }
         Ok(applied)
+    }
+
+    /// Counts the violations in tables whose foreign keys involve generated columns. Enforcing the
+    /// keys while applying instead would run their actions a second time.
+    fn generated_key_violations(&mut self, meta: &Meta) -> rusqlite::Result<i64> {
+        if !meta.foreign_keys {
+            return Ok(0);
+        }
+        if self.children_of_generated_keys.is_none() {
+            let mut query = self.conn.prepare(CHILDREN_OF_GENERATED_KEYS)?;
+            let names = query.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
+            self.children_of_generated_keys = Some(names);
+        }
+        let count = "SELECT count(*) FROM pragma_foreign_key_check(?)";
+        let tables = self.children_of_generated_keys.iter().flatten();
+        tables.map(|name| self.conn.query_row(count, [name], |row| row.get::<_, i64>(0))).sum()
     }
 
     fn ignore_checks(&self, ignore: bool) -> Result<(), Fault> {

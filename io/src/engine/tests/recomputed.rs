@@ -232,3 +232,17 @@ fn math_functions_give_the_same_values() {
     }
     copies.finish();
 }
+
+#[test]
+fn normalization_does_not_commit_a_foreign_key_violation() {
+    let mut copies = Copies::new();
+    copies.run(&[
+        "CREATE TABLE t(a TEXT, s AS (json_array(a)) STORED UNIQUE)",
+        "CREATE TABLE child(x REFERENCES t(S))",
+    ]);
+    let insert_child = "INSERT INTO child SELECT s FROM t";
+    let error = copies.refused(&[INSERT_JSON, insert_child]);
+    assert_kind(&error, SqlErrorKind::Constraint, "FOREIGN KEY");
+    copies.run(&["INSERT INTO t VALUES('plain')", insert_child]);
+    copies.finish();
+}
