@@ -278,6 +278,10 @@ impl<'r> Run<'r> {
     pub(super) async fn statement(&mut self, statement: Statement) -> Result<Rows, Error> {
         let kind = text::kind(&statement.sql);
         if !matches!(kind, Kind::Commit | Kind::Rollback) {
+            // A later ROLLBACK must not appear to undo this statement.
+            if matches!(self.stream.inside, Inside::CommitFailed) {
+                self.stream.inside = Inside::Nothing;
+            }
             self.has_room()?;
         }
         if !matches!(kind, Kind::Begin(_) | Kind::Commit | Kind::Rollback) {
