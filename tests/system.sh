@@ -27,5 +27,11 @@ export RUST_TEST_THREADS=${RUST_TEST_THREADS:-6}
 cargo test --workspace --locked --test loopback --no-run
 export QUORATE_BIN=${QUORATE_BIN:-$(realpath "${CARGO_TARGET_DIR:-target}/debug/quorate")}
 cargo test --workspace --locked --lib -- --ignored --skip explore "$@"
-cargo test --workspace --locked --no-fail-fast --features quorate-tests/system \
-    --test real --test simulator --test view -- "$@"
+run() { cargo test --workspace --locked --no-fail-fast --features quorate-tests/system "$@"; }
+if [ $# -gt 0 ]; then
+    run --test real --test simulator --test view -- "$@"
+else
+    # Kubernetes and moto use enough CPU to cause elections in other tests' clusters.
+    run --test real -- discovery::
+    run --test real --test simulator --test view -- --skip discovery::
+fi

@@ -15,7 +15,7 @@ use std::time::Duration;
 use quorate_tests::{Door, Lab, Node, Over, eventually};
 use serde_json::json;
 
-use super::databases::{data, ids, with_database};
+use super::databases::{create_big_table, data, ids, with_database};
 
 /// Everything has to be well again in this time after a round.
 const WELL: Duration = Duration::from_secs(60);
@@ -170,14 +170,7 @@ fn killed_at_any_moment_nothing_acknowledged_is_lost_and_a_whole_copy_is_on_ever
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     let doors: Vec<Door> = nodes.iter().map(Door::to).collect();
-    let fill = "CREATE TABLE big AS WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n \
-                WHERE i < 1000) SELECT i, randomblob(2000) v FROM n";
-    let more = "INSERT INTO big SELECT i + (SELECT max(i) FROM big), randomblob(2000) FROM big \
-                WHERE i <= 1000";
-    for sql in std::iter::once(fill).chain(std::iter::repeat_n(more, THOUSANDS - 1)) {
-        let answer = doors[0].post("/db/demo/execute", &json!({ "sql": sql }));
-        assert_eq!(answer.as_ref().map(|a| a.0), Ok(200), "{answer:?}");
-    }
+    create_big_table(&nodes[0], THOUSANDS);
     let told = Told::default();
     for round in 0..rounds {
         told.over.store(false, Ordering::Relaxed);

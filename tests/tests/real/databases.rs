@@ -34,6 +34,24 @@ pub(super) fn with_database_on(lab: &Lab, mut nodes: Vec<Node>) -> Vec<Node> {
     nodes
 }
 
+/// Fills the table `big` with rows of 2 kB. The statements are idempotent and retried, because
+/// large writes can cause an election on a busy machine.
+pub(super) fn create_big_table(node: &Node, thousands: usize) {
+    let create = "CREATE TABLE IF NOT EXISTS big (i INTEGER PRIMARY KEY, v)";
+    let insert = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000) \
+                  INSERT OR IGNORE INTO big SELECT ? + i, randomblob(2000) FROM n";
+    for chunk in 0..thousands {
+        let body =
+            json!({ "statements": [{ "sql": create }, { "sql": insert, "args": [chunk * 1000] }] });
+        eventually("the rows are inserted", 2 * SETTLE, || {
+            match post(node, "/db/demo/execute", &body)? {
+                (200, _) => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        });
+    }
+}
+
 /// All copies are the same, by content.
 #[track_caller]
 pub(super) fn verified(lab: &Lab, node: &Node, database: &str) {

@@ -33,7 +33,7 @@ const BROKEN: [(&str, [&str; 4]); 9] = [
     ("boolean.xml", ["boolean.xml:4:", "multicast/@enabled", "ture", "true, yes, on"]),
     ("two-joiners.xml", ["two-joiners.xml:5:", "join/tcp-ip", "both enabled", "enabled=\"false\""]),
     ("duplicate-group.xml", ["duplicate-group.xml:4:", "hazelcast/group", "again", "line 2"]),
-    ("aws-enabled.xml", ["aws-enabled.xml:5:", "join/aws", "cannot find nodes", "<multicast>"]),
+    ("aws-zone.xml", ["aws-zone.xml:5:", "join/aws", "availability zone", "\"eu-west-1\""]),
     ("multicast-group.xml", ["-group.xml:4:", "multicast-group", "192.168.1.1", "224.0.0.0"]),
     (
         "heartbeat-limit.xml",

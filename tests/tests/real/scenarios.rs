@@ -11,7 +11,9 @@ use quorate_tests::{Lab, Node, Over, eventually};
 use serde_json::{Value, json};
 
 use super::clients::{connect, on, settled, url, with_user};
-use super::databases::{SETTLE, data, equal, ids, is_there, post, sql, verified, with_database};
+use super::databases::{
+    SETTLE, create_big_table, data, equal, ids, is_there, post, sql, verified, with_database,
+};
 use super::shell::answered;
 
 /// Writes a row through `node`: the code and the answer.
@@ -422,13 +424,7 @@ fn a_schema_that_changes_while_a_node_is_down_costs_it_no_whole_copy() {
 fn a_node_that_makes_a_backup_serves_and_follows_meanwhile() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 3);
-    let big = "CREATE TABLE big AS WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n \
-               WHERE i < 1000) SELECT i, randomblob(2000) v FROM n";
-    assert_eq!(sql(&lab, &nodes[0], "demo", big).0, 0);
-    for _ in 0..30 {
-        let more = "INSERT INTO big SELECT i, randomblob(2000) FROM big WHERE rowid <= 1000";
-        assert_eq!(sql(&lab, &nodes[0], "demo", more).0, 0);
-    }
+    create_big_table(&nodes[0], 31);
     let file = lab.path("backup.sqlite").display().to_string();
     let over = AtomicBool::new(false);
     let written = std::thread::scope(|scope| {

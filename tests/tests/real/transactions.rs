@@ -119,6 +119,10 @@ fn counts_by_transactions_lose_nothing_and_add_nothing_while_nodes_are_killed() 
                 if online == 3 { Ok(()) } else { Err(format!("{online} are ONLINE")) }
             });
         }
+        eventually("more than 100 transactions commit", 2 * SETTLE, || {
+            let done = *done.lock().unwrap();
+            if done > 100 { Ok(()) } else { Err(done.to_string()) }
+        });
         drop(ended);
         counters.into_iter().for_each(|counter| counter.join().expect("no error"));
     });
