@@ -31,7 +31,10 @@ impl Cluster {
         let [_, writer, reader] = ["admin", "writer", "reader"]
             .map(|role| token_of(&lab, &nodes[0], &format!("{role}1"), role));
         // Consecutive statements of a transaction reach the cluster through different nodes.
-        let to = format!("quorate://{}?strategy=round-robin-request", nodes[0].client().unwrap());
+        let to = format!(
+            "quorate://{}?strategy=round-robin-request",
+            nodes[0].client().expect("a client port")
+        );
         let proxy = Proxy::start(&lab, "proxy", &["--to", &to]);
         let cluster = Self { proxy, nodes, lab, writer, reader };
         cluster.create_database();
@@ -61,7 +64,7 @@ impl Cluster {
 
     /// The two nodes with a copy, the node without one, and the proxy.
     pub(super) fn addresses(&self) -> Vec<String> {
-        let nodes = self.nodes.iter().map(|node| node.http().unwrap());
+        let nodes = self.nodes.iter().map(|node| node.http().expect("an HTTP port"));
         nodes.chain([self.proxy.address.clone()]).collect()
     }
 
@@ -92,7 +95,7 @@ impl Stream<'_> {
         if status != 200 {
             return Err(body);
         }
-        let mut reply: Value = serde_json::from_str(&body).unwrap();
+        let mut reply: Value = serde_json::from_str(&body).expect("JSON");
         self.baton = reply["baton"].take();
         let result = &reply["results"][0];
         match ["code", "message"].map(|field| result["error"][field].as_str()) {
@@ -104,9 +107,12 @@ impl Stream<'_> {
     /// Runs a statement and returns all its values, separated by spaces.
     fn run(&mut self, sql: &str) -> Result<String, String> {
         let response = self.send(&json!({ "type": "execute", "stmt": { "sql": sql } }))?;
-        let rows = response["result"]["rows"].as_array().unwrap();
-        let values = rows.iter().flat_map(|row| row.as_array().unwrap());
-        Ok(values.map(|value| value["value"].as_str().unwrap()).collect::<Vec<_>>().join(" "))
+        let rows = response["result"]["rows"].as_array().expect("rows");
+        let values = rows.iter().flat_map(|row| row.as_array().expect("a row"));
+        Ok(values
+            .map(|value| value["value"].as_str().expect("a value"))
+            .collect::<Vec<_>>()
+            .join(" "))
     }
 
     fn sequence(&mut self, sql: &str) -> Result<Value, String> {
@@ -123,7 +129,7 @@ impl Stream<'_> {
             json!({ "stmt": { "sql": sql }, "condition": condition })
         };
         let steps: Vec<Value> = statements.iter().enumerate().map(step).collect();
-        self.send(&json!({ "type": "batch", "batch": { "steps": steps } })).unwrap();
+        self.send(&json!({ "type": "batch", "batch": { "steps": steps } })).expect("a response");
     }
 
     #[track_caller]
@@ -135,9 +141,13 @@ impl Stream<'_> {
     /// Checks that the connection state equals that of `sqlite`.
     #[track_caller]
     fn assert_state(&mut self, sqlite: &Connection, after: &str) {
-        let response = self.send(&json!({ "type": "get_autocommit" })).unwrap();
+        let response = self.send(&json!({ "type": "get_autocommit" })).expect("a response");
         assert_eq!(response["is_autocommit"], sqlite.is_autocommit(), "after {after}");
-        assert_eq!(self.run(COUNTERS), Ok(query(sqlite, COUNTERS).unwrap()), "after {after}");
+        assert_eq!(
+            self.run(COUNTERS),
+            Ok(query(sqlite, COUNTERS).expect("counters")),
+            "after {after}"
+        );
     }
 
     /// Runs each line here and in `sqlite`, and compares the results and the connection state.
@@ -177,9 +187,9 @@ fn reset_tables(cluster: &Cluster, address: &str) -> Connection {
         CREATE TABLE c (p REFERENCES p ON DELETE CASCADE DEFERRABLE INITIALLY DEFERRED);
         CREATE TABLE log (a DEFAULT (last_insert_rowid()), b DEFAULT (changes()), c DEFAULT 0);
         CREATE TABLE IF NOT EXISTS noise (a)";
-    cluster.stream(address).sequence(schema).unwrap();
-    let sqlite = Connection::open_in_memory().unwrap();
-    sqlite.execute_batch(&format!("PRAGMA foreign_keys = ON; {schema}")).unwrap();
+    cluster.stream(address).sequence(schema).expect("the schema");
+    let sqlite = Connection::open_in_memory().expect("a database");
+    sqlite.execute_batch(&format!("PRAGMA foreign_keys = ON; {schema}")).expect("the schema");
     sqlite
 }
 
@@ -300,6 +310,12 @@ fn rollback_succeeds_after_commit_reports_a_lost_transaction() {
         stream.assert_fails("COMMIT", "TRANSACTION_LOST");
         stream.run("ROLLBACK").unwrap();
         assert_eq!(stream.run("SELECT * FROM p").unwrap(), "2");
+
+        stream.run("BEGIN").unwrap();
+        cluster.stream(address).run("INSERT INTO p VALUES (3)").unwrap();
+        stream.assert_fails("COMMIT", "TRANSACTION_LOST");
+        stream.run("INSERT INTO p VALUES (4)").unwrap();
+        stream.assert_fails("ROLLBACK", "SQLITE_ERROR");
     }
 }
 
