@@ -410,8 +410,8 @@ pub enum CopyAnswer {
     RowsChecked {
         /// From the call.
         link: LinkId,
-        /// Whether a row was found.
-        result: Result<bool, Fault>,
+        /// Whether user tables and rows were found.
+        result: Result<crate::wire::Content, Fault>,
     },
     /// There is room, or not: [`Fault::Full`] says what is lacking.
     Fits {

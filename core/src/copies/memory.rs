@@ -110,7 +110,7 @@ impl MemoryFiles {
                 Some(CopyAnswer::Placed { stage, result })
             }
             CopyCall::CheckRows { link, live } => {
-                let found = self.generations.get(&live).map(Memory::has_rows);
+                let found = self.generations.get(&live).map(Memory::user_content);
                 let found = found.ok_or_else(|| Fault::Missing(format!("generation {live}")));
                 Some(CopyAnswer::RowsChecked { link, result: self.fail.take().map_or(found, Err) })
             }

@@ -181,6 +181,15 @@ impl Memory {
         self.tables.keys().any(|name| !self.table(name).is_empty())
     }
 
+    pub(crate) fn user_content(&self) -> crate::wire::Content {
+        use crate::wire::Content;
+        match (self.has_rows(), self.tables.is_empty()) {
+            (true, _) => Content::Rows,
+            (false, true) => Content::NoTables,
+            (false, false) => Content::Written,
+        }
+    }
+
     /// The committed rows of a table.
     #[must_use]
     pub fn table(&self, name: &str) -> BTreeMap<i64, Value> {

@@ -101,6 +101,8 @@ pub struct DatabaseSummary {
 pub enum Content {
     /// No write was ever committed.
     NeverWritten,
+    /// Entries were committed, such as a session or a setting, but there is no user table.
+    NoTables,
     /// A write was committed; user rows were not found or not looked for.
     Written,
     /// The responder has no usable copy.

@@ -123,7 +123,7 @@ pub(crate) use statement::PANICS;
 pub use sync::Syncer;
 pub(crate) use sync::empty_wal;
 pub(crate) use temp::ensure as ensure_temp_dir;
-pub(crate) use user_rows::has_user_rows;
+pub(crate) use user_rows::user_content;
 pub use view::{Hashing, View};
 pub(crate) use watchdog::prepare as prepare_watchdog;
 

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use quorate_core::engine::Fault;
+use quorate_core::wire::Content;
 use rusqlite::Connection;
 
 use super::errors::fault;
@@ -13,19 +14,21 @@ const USER_TABLES: &str = "SELECT name FROM pragma_table_list \
     WHERE schema = 'main' AND type IN ('table', 'virtual') \
     AND name NOT GLOB 'sqlite_*' AND name NOT GLOB '_quorate*' ORDER BY type";
 
-/// Whether any user table in the copy at `path` has a row. Reads at most one row per table.
-pub(crate) fn has_user_rows(path: &Path) -> Result<bool, Fault> {
-    any_row(&open::connect(path, Role::Reader)?).map_err(|error| fault(&error))
+/// Whether the copy at `path` has user tables and rows. Reads at most one row per table.
+pub(crate) fn user_content(path: &Path) -> Result<Content, Fault> {
+    inspect(&open::connect(path, Role::Reader)?).map_err(|error| fault(&error))
 }
 
-fn any_row(conn: &Connection) -> rusqlite::Result<bool> {
+fn inspect(conn: &Connection) -> rusqlite::Result<Content> {
     run(conn, BEGIN)?;
     let mut tables = conn.prepare(USER_TABLES)?;
+    let mut content = Content::NoTables;
     for table in tables.query_map([], |row| row.get::<_, String>(0))? {
         let query = format!("SELECT 1 FROM \"{}\" LIMIT 1", table?.replace('"', "\"\""));
         if conn.prepare(&query)?.exists([])? {
-            return Ok(true);
+            return Ok(Content::Rows);
         }
+        content = Content::Written;
     }
-    Ok(false)
+    Ok(content)
 }

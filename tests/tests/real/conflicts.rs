@@ -120,6 +120,20 @@ fn of_two_single_servers_only_the_one_started_with_join_gives_way() {
 }
 
 #[test]
+fn a_database_without_tables_never_replaces_data() {
+    let lab = Lab::loopback();
+    let mut nodes = cluster(&lab, 1);
+    run(&lab, &nodes[0], &["db", "create", "demo", "--foreign-keys", "off"]);
+    nodes.extend(separate_cluster(&lab, &[2]));
+    create(&lab, &nodes[1], "demo", 2);
+    nodes[1].kill();
+    nodes[1].start_with(&["--join", "localhost:2434"]);
+    assert_stays_split(&lab, &nodes[1]);
+    follow(&lab, &await_status(&lab, &nodes[0], "SPLIT"), "merge", &[]);
+    await_row(&nodes, "demo", 2);
+}
+
+#[test]
 fn empty_tables_or_the_opt_out_leave_a_split_that_the_suggested_command_resolves() {
     let lab = Lab::loopback();
     let mut nodes = cluster(&lab, 2);

@@ -214,13 +214,9 @@ impl Node {
         &mut self,
         link: LinkId,
         log: LogId,
-        result: &Result<bool, Fault>,
+        result: &Result<Content, Fault>,
     ) {
-        let content = match result {
-            Ok(true) => Content::Rows,
-            Ok(false) => Content::Written,
-            Err(_) => Content::Unknown,
-        };
+        let content = *result.as_ref().unwrap_or(&Content::Unknown);
         if let Some(response) = self.merge.inspections.record(link, log, content)
             && self.links.all.contains_key(&link)
         {

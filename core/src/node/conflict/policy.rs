@@ -75,7 +75,7 @@ fn single_server_qualifies(joiner: &ClusterSummary, cluster: &ClusterSummary) ->
         MergeMode::Disabled => false,
         _ if own.content == Content::NeverWritten => true,
         MergeMode::Starting { targeted } if own.predates_start => {
-            (targeted && is_written(other))
+            (targeted && matches!(other.content, Content::Written | Content::Rows))
                 || (cluster.servers.len() > 1 && other.content == Content::Rows)
         }
         _ => false,
@@ -84,7 +84,7 @@ fn single_server_qualifies(joiner: &ClusterSummary, cluster: &ClusterSummary) ->
 }
 
 fn is_written(database: &DatabaseSummary) -> bool {
-    matches!(database.content, Content::Written | Content::Rows)
+    matches!(database.content, Content::NoTables | Content::Written | Content::Rows)
 }
 
 /// The pairs of databases with the same name.
@@ -108,9 +108,13 @@ mod tests {
         let server = (NodeId(id), String::new(), ([127, 0, 0, 1], 1).into());
         let mut all = Vec::new();
         for mode in [MergeMode::Disabled, MergeMode::Established, starting(false), starting(true)] {
-            for content in
-                [Content::NeverWritten, Content::Written, Content::Unknown, Content::Rows]
-            {
+            for content in [
+                Content::NeverWritten,
+                Content::NoTables,
+                Content::Written,
+                Content::Unknown,
+                Content::Rows,
+            ] {
                 for (servers, predates_start) in [(1, false), (1, true), (3, true)] {
                     let name = "demo".to_owned();
                     let database =
@@ -140,6 +144,7 @@ mod tests {
             assert_ne!(local.mode, MergeMode::Disabled);
             if local.databases[0].content != Content::NeverWritten {
                 written += 1;
+                assert_ne!(remote.databases[0].content, Content::NoTables);
                 assert!(matches!(local.mode, MergeMode::Starting { .. }), "{local:?}");
                 assert!(local.servers.len() == 1 && is_written(&remote.databases[0]));
             }

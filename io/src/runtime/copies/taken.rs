@@ -21,7 +21,7 @@ use tracing::{info, warn};
 
 use super::CopyAnswered;
 use crate::copies::{Files, Former, Incoming};
-use crate::engine::{has_user_rows, without_panic};
+use crate::engine::{user_content, without_panic};
 use crate::runtime::engines::Threads;
 
 /// How often it is looked whether the logs have room.
@@ -273,7 +273,7 @@ impl Shared {
             }
             CopyCall::CheckRows { link, live } => Some(CopyAnswer::RowsChecked {
                 link: *link,
-                result: has_user_rows(&files.copy(log, *live)),
+                result: user_content(&files.copy(log, *live)),
             }),
             CopyCall::Fits { copies } => Some(CopyAnswer::Fits { result: files.fit(copies) }),
             CopyCall::Tidy { live, receiving, name } => {
