@@ -212,7 +212,9 @@ fn reasons(view: &StatusView) -> Vec<String> {
         ));
     }
     reasons.extend(discovery_problems(view));
-    if let Some(refused) = &view.join_refused {
+    if let Some(refused) = &view.join_refused
+        && view.join_advice.is_none()
+    {
         reasons.push(format!("JOIN REFUSED: {refused}. The node goes on asking."));
     }
     if !view.refused.is_empty() {
