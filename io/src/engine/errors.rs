@@ -102,6 +102,11 @@ pub(super) fn fault(error: &Error) -> Fault {
     fault_of(code, message)
 }
 
+/// Whether the text of a [`Fault::Corrupt`] reports only that a row has no index entry.
+pub(super) fn is_missing_index_entry(text: &str) -> bool {
+    text.contains(&format!("(SQLite's code {})", ffi::SQLITE_CORRUPT_INDEX))
+}
+
 fn fault_of(code: i32, message: String) -> Fault {
     let text = format!("{message} (SQLite's code {code})");
     match code & 0xff {

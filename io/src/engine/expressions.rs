@@ -73,6 +73,17 @@ impl Expressions {
     }
 }
 
+/// Whether the definition of any table or index calls a function that reads subtypes.
+pub(super) fn schema_reads_subtypes(conn: &Connection) -> rusqlite::Result<bool> {
+    let mut statement = conn.prepare(
+        "SELECT sql FROM sqlite_schema WHERE type IN ('table', 'index') AND sql NOT NULL",
+    )?;
+    let definitions: Vec<String> =
+        statement.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
+    let mut names = definitions.iter().flat_map(|sql| Tokens(sql).filter_map(identifier));
+    Ok(names.any(|name| SUBTYPE_READERS.contains(&name.as_str())))
+}
+
 /// For each column definition of a `CREATE TABLE`, the identifiers in its `AS (...)` clause.
 fn generation_clauses(sql: &str) -> Vec<Vec<String>> {
     let (mut clauses, mut names) = (Vec::new(), Vec::new());

@@ -12,9 +12,10 @@ use quorate_core::engine::{ConnectionState, Fault, SqlError, SqlErrorKind, Trans
 
 use super::SqliteEngine;
 use super::apply::Applied;
-use super::errors::{Stop, refusal};
+use super::errors::{Stop, is_missing_index_entry, refusal};
 use super::execute::Batch;
 use super::executor::Executor;
+use super::expressions::schema_reads_subtypes;
 use super::open::Meta;
 
 /// A normalized batch that is open on the applier's connection.
@@ -38,7 +39,13 @@ impl SqliteEngine {
         self.executor.forget_batch(self.meta.foreign_keys)?;
         self.refresh_applier()?;
         let mut meta = self.meta;
-        match self.applier.stage(&mut batch.effects, &mut meta) {
+        let staged = self.applier.stage(&mut batch.effects, &mut meta).map_err(|stop| match stop {
+            Stop::Fault(Fault::Corrupt(cause)) if is_missing_index_entry(&cause) => {
+                index_mismatch()
+            }
+            other => other,
+        });
+        match staged {
             Ok(applied) => self.normalized = Some(Normalized { meta, applied }),
             Err(Stop::Fault(fault)) => return Err(fault),
             Err(Stop::Sql(error)) => {
@@ -70,25 +77,31 @@ impl SqliteEngine {
 }
 
 impl Executor {
-    /// Until it is normalized, a row may not match its index entries, and SQLite reports
-    /// corruption if the transaction changes it again. The file is intact, so this fails the
-    /// transaction instead of the copy. Other errors are returned unchanged.
+    /// An index that depends on subtypes may lack a row's entry: before the row is normalized, or
+    /// permanently if the subtype comes from a STORED column. SQLite reports corruption when such a
+    /// row is changed. The file is intact and every copy is the same, so this fails the transaction
+    /// instead of the copy. Other errors are returned unchanged.
     pub(super) fn abort_on_index_mismatch(&mut self, stop: Stop) -> Stop {
         let Stop::Fault(Fault::Corrupt(cause)) = &stop else { return stop };
-        if !self.capture().needs_normalizing() {
+        let before_normalization = self.capture().needs_normalizing();
+        if !before_normalization && !is_missing_index_entry(cause) {
             return stop;
         }
         self.statements.authorizer.guard(false);
         if let Err(fault) = self.undo() {
             return Stop::Fault(fault);
         }
-        refusal(
-            SqlErrorKind::Unsupported,
-            format!(
-                "an index does not match a row written earlier in this transaction; the \
-                 transaction was rolled back. Commit before changing the row again, or write \
-                 json(column) in JSON expressions of the schema. SQLite reported: {cause}"
-            ),
-        )
+        if before_normalization || schema_reads_subtypes(&self.conn) == Ok(true) {
+            return index_mismatch();
+        }
+        stop
     }
+}
+
+fn index_mismatch() -> Stop {
+    refusal(
+        SqlErrorKind::Unsupported,
+        "an index has no entry for the row; no changes were made. Commit before changing a row \
+         again, run REINDEX, or write json(column) in JSON expressions of the schema",
+    )
 }

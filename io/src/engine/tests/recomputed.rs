@@ -246,3 +246,19 @@ fn normalization_does_not_commit_a_foreign_key_violation() {
     copies.run(&["INSERT INTO t VALUES('plain')", insert_child]);
     copies.finish();
 }
+
+#[test]
+fn a_committed_index_mismatch_fails_the_statement_and_reindex_repairs_it() {
+    let mut copies = Copies::new();
+    copies.run(&[
+        "CREATE TABLE t(a, s AS (json(a)) STORED)",
+        "CREATE INDEX i ON t(a) WHERE json_array(s) <> '[[1]]'",
+        INSERT_JSON,
+    ]);
+    for write in ["DELETE FROM t", "UPDATE t SET a = '[2]'"] {
+        assert_kind(&copies.refused(&[write]), SqlErrorKind::Unsupported, "REINDEX");
+    }
+    copies.run(&["REINDEX i"]);
+    copies.run(&["DELETE FROM t"]);
+    copies.finish();
+}
