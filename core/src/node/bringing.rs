@@ -101,6 +101,14 @@ impl Bring {
     pub(super) fn is_to_go(&self) -> bool {
         self.to.is_some_and(|to| !self.refused.contains_key(&to))
     }
+
+    /// Whether a reservation in `cluster` must be kept. A refused import leaves an earlier
+    /// reservation in place, which would block that cluster from merging. It is released only while
+    /// no request is in flight, because the release would also cancel the one that request obtains.
+    fn needs_reservation(&self, cluster: ClusterId) -> bool {
+        self.to == Some(cluster)
+            && (self.is_to_go() || self.asked.is_some() || self.agreed.is_some())
+    }
 }
 
 /// A shard whose content this node is to fetch from what its directory was.
@@ -479,7 +487,7 @@ impl Node {
             let last = self.bring.withdrew.get(&other.cluster);
             let soon = last.is_some_and(|at| now.since(*at) < retry * 2);
             let Some((node, addr)) = other.coordinator else { continue };
-            if Some(other.cluster) == self.bring.to || soon {
+            if self.bring.needs_reservation(other.cluster) || soon {
                 continue;
             }
             let Some(link) = self.links.usable(node) else {
