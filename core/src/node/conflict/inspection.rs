@@ -27,9 +27,16 @@ impl Inspections {
         &mut self,
         link: LinkId,
         request: u64,
-        summary: ClusterSummary,
+        mut summary: ClusterSummary,
         pending: BTreeMap<LogId, usize>,
     ) -> Option<MergeMessage> {
+        // `record` only raises the content, and a written shard may turn out to have no tables.
+        for index in pending.values() {
+            let content = &mut summary.databases[*index].content;
+            if *content == Content::Written {
+                *content = Content::NoTables;
+            }
+        }
         self.0.insert(link, Inspection { request, summary, pending });
         self.finish(link)
     }

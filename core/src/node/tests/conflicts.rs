@@ -142,6 +142,20 @@ fn a_cluster_without_rows_does_not_win_even_if_it_gains_rows_later() {
 }
 
 #[test]
+fn a_written_database_without_tables_does_not_replace_data() {
+    let (mut world, _) = apart(&[1, 1]);
+    make(&mut world, 0, "demo", 7, DatabaseRules::default());
+    let no_statements = crate::engine::Transaction { statements: Vec::new() };
+    let session = world.sql(0, "demo", SqlKind::OpenSession, no_statements);
+    let reply = answer(&mut world, 0, session);
+    assert!(matches!(reply, crate::shard::Reply::Session { .. }), "{reply:?}");
+    fill(&mut world, 1, "demo", DatabaseRules::default(), 10..13);
+    point(&mut world, 1, 0);
+    restart(&mut world, 1);
+    assert_stays_split(&mut world, 1);
+}
+
+#[test]
 fn of_two_single_servers_only_one_that_points_at_the_other_gives_way() {
     for (joiner, target, archived, kept) in [(0, 1, 0..3, 10..13), (1, 0, 10..13, 0..3)] {
         let mut world = conflict(1, 1);
