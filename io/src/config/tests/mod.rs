@@ -268,8 +268,8 @@ fn notes_are_bounded_and_the_last_says_how_many_are_missing() {
         Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::none()).expect("accepted");
     assert_eq!(notes.len(), Bounds::NOTES);
     let last = notes.last().expect("a note");
-    // 1,000 unknown elements, the missing group and the missing joiner.
-    assert_eq!(last.message, "and 747 more remarks that are not shown");
+    // 1,000 unknown elements and the missing group.
+    assert_eq!(last.message, "and 746 more remarks that are not shown");
 }
 
 #[test]
