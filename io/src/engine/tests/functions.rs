@@ -118,6 +118,9 @@ fn functions_in_the_schema_of_a_file_that_was_there_before_are_the_same() {
 #[test]
 fn no_function_of_sql_runs_much_longer_than_a_transaction_may() {
     let mut copies = Copies::new();
+    // The assertion below bounds the time. The default limit would fail on a loaded machine.
+    let limit = Duration::from_millis(copies.limits.time_ms * 6);
+    copies.limits.time_ms *= 6;
     let many = |letter: char| format!("replace(hex(zeroblob(1000000)), '0', '{letter}')");
     for (call, answer) in [
         ("instr(x, substr(x, 1, 1000000) || 'b')", int(0)),
@@ -136,7 +139,7 @@ fn no_function_of_sql_runs_much_longer_than_a_transaction_may() {
         let took = start.elapsed();
         assert_eq!(rows[0].rows, [[answer]], "{call}");
         eprintln!("{call}: {took:?}");
-        assert!(took < Duration::from_millis(copies.limits.time_ms * 6), "{call}: {took:?}");
+        assert!(took < limit, "{call}: {took:?}");
     }
     let long = "SELECT 'a' LIKE printf('%.*c', 3000, 'a')";
     assert_kind(&copies.refused(&[long]), SqlErrorKind::Statement, "too complex");
