@@ -112,7 +112,7 @@ impl Node {
     fn duties_are_due(&mut self) -> bool {
         let Some(at) = self.duties_rest_on() else { return false };
         let changed = std::mem::replace(&mut self.coordinator.looked_at, at) != at;
-        changed || self.soon >= self.coordinator.next
+        changed || self.schedule.is_due(self.coordinator.next)
     }
 
     /// The deliberate fault: a node that finds itself alone removes the others by itself.

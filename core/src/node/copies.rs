@@ -166,7 +166,7 @@ impl Node {
         }
         let now = self.now;
         self.watch_arrived();
-        if self.soon >= self.copies.next {
+        if self.schedule.is_due(self.copies.next) {
             self.copies.next = now + LOOK;
             self.copies.waits.retain(|_, (until, _)| *until > now);
             self.begin_transfers();

@@ -137,13 +137,13 @@ impl Node {
             // Its own voice come back, or a process on a copy of its directory.
             if !self.dialer.is_myself(address) {
                 self.discovery.twin = Some(address);
-                self.next_dial = self.now;
+                self.schedule.dial_at(self.now);
             }
             return;
         }
         self.discovery.see(self.now, &announce, address);
         if !self.links.any(announce.node) {
-            self.next_dial = self.now;
+            self.schedule.dial_at(self.now);
         }
         let answer = announce.seeking && !self.is_seeking();
         let due = self

@@ -107,7 +107,7 @@ impl Node {
         let Some(document) = self.document.clone() else { return };
         let me = self.id();
         self.told.take_if(|told| told.version <= document.version);
-        self.next_dial = self.now;
+        self.schedule.dial_at(self.now);
         self.doubt_links();
         #[cfg(quorate_faults)]
         self.suggest_tie_breaker(&document);

@@ -105,7 +105,7 @@ impl Node {
         if let (Some(raft), false) = (&mut self.raft, early.is_empty()) {
             // Nothing else may be written for long, and the room is wanted.
             raft.write_commit();
-            self.stirred = true;
+            self.schedule.mark_dirty();
         }
         let known: Vec<LogId> = known.into_iter().map(|(log, _)| *log).collect();
         known.into_iter().for_each(|log| self.put_away(log));

@@ -184,12 +184,12 @@ impl Node {
     pub(super) fn on_link_down(&mut self, link: LinkId) {
         self.links.twins.remove(&link);
         let Some(gone) = self.links.all.remove(&link) else { return };
-        self.stirred = true;
+        self.schedule.mark_dirty();
         self.links.note(gone.peer);
         self.requests_link_down(link);
         self.sql_link_down(link);
         self.measuring_link_down(link);
-        self.next_dial = self.now;
+        self.schedule.dial_at(self.now);
         if let Some(addr) = gone.dialed {
             self.dialer.lost(self.now, addr, gone.up, self.config.timings.redial);
         }
@@ -227,7 +227,7 @@ impl Node {
             return;
         }
         self.config.addresses = addresses;
-        self.next_dial = self.now;
+        self.schedule.dial_at(self.now);
         self.send_hellos();
         self.discovery.announce_soon(self.now);
         self.coordinator.look_again();

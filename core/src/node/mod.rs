@@ -37,6 +37,7 @@ mod readiness;
 mod report;
 mod requests;
 mod restore;
+mod schedule;
 mod seeds;
 mod settle;
 mod shards;
@@ -123,20 +124,7 @@ pub struct Node {
     restores: restore::Restores,
     measuring: measuring::Measuring,
     counters: Counters,
-
-    next_dial: Time,
-    next_alive: Time,
-    /// Regular work that is due up to here is done with this input. A timer does that of the next moment
-    /// too, so that one does for all of it.
-    soon: Time,
-    /// When the next input was due at the latest: later than that, this node was paused.
-    due: Option<Time>,
-    /// Something has happened that may concern more than copies of shards.
-    stirred: bool,
-    /// What concerns the cluster need not be looked at before, unless something stirs.
-    calm_until: Option<Time>,
-    /// When the machines that concern the cluster are due.
-    cluster_due: Time,
+    schedule: schedule::Schedule,
 }
 
 impl Node {
@@ -195,13 +183,7 @@ impl Node {
             restores: restore::Restores::default(),
             measuring: measuring::Measuring::default(),
             counters: Counters::default(),
-            next_dial: now,
-            next_alive: now,
-            soon: now,
-            due: None,
-            stirred: true,
-            calm_until: None,
-            cluster_due: now,
+            schedule: schedule::Schedule::new(now),
         };
         node.out.push_back(Output::Event(Event::State(node.state)));
         node.persist.push(StorageOp::Identity(node.identity.clone()), Some(Then::Started));
@@ -226,10 +208,11 @@ impl Node {
         }
         debug_assert!(self.out.is_empty(), "drain all outputs before the next input");
         self.now = self.now.max(now);
-        self.soon = match &input {
-            Input::Timer => self.now + self.config.timings.heartbeat / 4,
-            _ => self.now,
+        let slack = match &input {
+            Input::Timer => self.config.timings.heartbeat / 4,
+            _ => Duration::ZERO,
         };
+        self.schedule.begin_input(self.now, slack);
         self.notice_pause();
         self.route(input);
         self.settle();
@@ -243,7 +226,7 @@ impl Node {
     /// When [`Input::Timer`] is due; `None` once stopped.
     #[must_use]
     pub fn next_timeout(&self) -> Option<Time> {
-        self.due
+        self.schedule.due()
     }
 
     /// Its id.
@@ -292,7 +275,7 @@ impl Node {
     fn route(&mut self, input: Input) {
         // Whatever is not named here may concern anything. Packets, and what is durable, are looked
         // at by those who read them.
-        self.stirred |= match &input {
+        let dirty = match &input {
             Input::Timer
             | Input::Packet { .. }
             | Input::Persisted { .. }
@@ -311,6 +294,9 @@ impl Node {
             | Input::Seeds { .. }
             | Input::Command { .. } => true,
         };
+        if dirty {
+            self.schedule.mark_dirty();
+        }
         match input {
             Input::Timer => {}
             Input::Datagram { from, bytes } => self.on_datagram(from, &bytes),
@@ -328,7 +314,7 @@ impl Node {
                 self.config.join.targets = join_targets;
                 self.config.seed_sources = sources;
                 self.config.seeds = addrs;
-                self.next_dial = self.now;
+                self.schedule.dial_at(self.now);
             }
             Input::Command { id, command } => self.on_command(id, command),
             Input::Sql { id, request } => self.on_sql(id, request),
@@ -390,7 +376,9 @@ impl Node {
         // The coordinator's duties are among what is left out of a calm node.
         let configuration =
             matches!(&packet, Packet::Raft { log, .. } if *log == LogId::CONFIGURATION);
-        self.stirred |= configuration || !routine;
+        if configuration || !routine {
+            self.schedule.mark_dirty();
+        }
         match packet {
             Packet::Hello(hello) => self.on_hello(link, hello),
             Packet::Welcome { start } => self.on_welcome(link, start),
@@ -407,7 +395,7 @@ impl Node {
                 if leaving {
                     self.on_peer_leaving();
                 }
-                self.next_dial = self.now;
+                self.schedule.dial_at(self.now);
                 self.report_untrusted(link);
                 self.merge.resolver.on_contact(self.now, info.cluster);
                 self.on_info(&info);
@@ -475,10 +463,12 @@ impl Node {
         let (tickets, then) = self.persist.complete(id);
         self.drop_logs();
         let now = self.now;
-        self.stirred |= !then.is_empty();
+        if !then.is_empty() {
+            self.schedule.mark_dirty();
+        }
         for (log, ticket) in tickets {
             if log == LogId::CONFIGURATION {
-                self.stirred = true;
+                self.schedule.mark_dirty();
                 if let Some(raft) = &mut self.raft {
                     raft.persisted(now, ticket);
                 }
@@ -491,7 +481,7 @@ impl Node {
                 Then::Started => {
                     self.started = true;
                     self.discovery.begin(self.now);
-                    self.next_dial = self.now;
+                    self.schedule.dial_at(self.now);
                     self.send_hellos();
                 }
                 Then::Remembered { link, peer, start } => self.remembered(link, peer, start),
@@ -505,11 +495,11 @@ impl Node {
     /// Later than every timer said: the process was paused, and its suspicions are void.
     fn notice_pause(&mut self) {
         let now = self.now;
-        let late = self.due.map_or(Duration::ZERO, |due| now.since(due));
+        let late = self.schedule.due().map_or(Duration::ZERO, |due| now.since(due));
         if late <= self.config.timings.pause {
             return;
         }
-        self.stirred = true;
+        self.schedule.mark_dirty();
         let ms = u64::try_from(late.as_millis()).unwrap_or(u64::MAX);
         self.out.push_back(Output::Event(Event::Paused { ms }));
         self.detector.absolve(now, late);
@@ -554,7 +544,7 @@ impl Node {
 
     fn set_state(&mut self, state: State) {
         if self.state != state {
-            self.stirred = true;
+            self.schedule.mark_dirty();
             self.state = state;
             self.out.push_back(Output::Event(Event::State(state)));
         }

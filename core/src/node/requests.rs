@@ -194,7 +194,7 @@ impl Node {
         let pending = Pending { what, purpose, deadline, sent: None, unresolved: false };
         self.requests.pending.insert(id, pending);
         self.requests.next = Some(self.now);
-        self.stirred = true;
+        self.schedule.mark_dirty();
     }
 
     pub(super) fn begin_duty(&mut self, what: Request) {
@@ -554,7 +554,9 @@ impl Node {
 
     fn propose_encoded(&mut self, command: Bytes) -> Option<(Index, Term)> {
         let proposed = self.raft.as_mut()?.propose(command).ok();
-        self.stirred |= proposed.is_some();
+        if proposed.is_some() {
+            self.schedule.mark_dirty();
+        }
         proposed
     }
 

@@ -20,7 +20,7 @@ impl Node {
     /// After every input: let each machine do what is due, then send what may leave.
     pub(super) fn settle(&mut self) {
         let calm = self.is_calm();
-        self.stirred = false;
+        self.schedule.clear_dirty();
         if !calm {
             self.tend_cluster();
         } else if cfg!(debug_assertions) {
@@ -36,10 +36,10 @@ impl Node {
             self.drive_barriers();
         }
         self.drain_log(calm);
-        if !calm || self.stirred {
+        if !calm || self.schedule.is_dirty() {
             self.look_ahead();
         }
-        self.due = (!self.stopped).then(|| self.earliest());
+        self.schedule.set_due((!self.stopped).then(|| self.earliest()));
         if let Some(reason) = self.stopping.take() {
             self.out.push_back(Output::Stop(reason));
         }
@@ -47,27 +47,29 @@ impl Node {
 
     /// Whether nothing that concerns the cluster has happened or is due.
     pub(super) fn is_calm(&self) -> bool {
-        !self.stirred && !self.stopped && self.calm_until.is_some_and(|until| self.soon < until)
+        !self.stopped && self.schedule.is_idle()
     }
 
     /// Until when the machines that concern the cluster can be left alone, if at all.
     fn look_ahead(&mut self) {
-        self.cluster_due = self.cluster_due();
         // In any other state, and without a leader, time alone may change what is to be done.
         let settled = self.state == State::Member && self.started && self.cluster_durable;
         let led = self.raft.as_ref().is_some_and(|raft| raft.leader().is_some());
         let told = self.leaderless_since.is_none() && self.told_no_quorum.is_none();
         let stays =
             self.merge.dissolved.is_none() && !self.duties_have_changed() && !self.was_expelled();
-        self.calm_until = (settled && led && told && stays).then_some(self.cluster_due);
+        self.schedule.set_cluster_due(self.cluster_due(), settled && led && told && stays);
     }
 
     /// In a debug build: what is left out would have done nothing.
     fn prove_calm(&mut self) {
-        let (outputs, due) = (self.out.len(), self.cluster_due);
+        let (outputs, due) = (self.out.len(), self.schedule.cluster_due());
         self.tend_cluster();
         assert_eq!(self.out.len(), outputs, "what was left out had something to say");
-        assert!(!self.stirred && !self.stopped, "what was left out had something to do");
+        assert!(
+            !self.schedule.is_dirty() && !self.stopped,
+            "what was left out had something to do"
+        );
         assert_eq!(self.cluster_due(), due, "what was left out was due at another time");
     }
 
@@ -88,9 +90,8 @@ impl Node {
     }
 
     fn run_timers(&mut self) {
-        let (now, soon) = (self.now, self.soon);
-        if soon >= self.next_alive {
-            self.next_alive = now + self.alive_interval();
+        let now = self.now;
+        if self.schedule.take_keepalive(now + self.alive_interval()) {
             self.send_alive();
             self.close_silent();
             self.close_old_twins();
@@ -98,14 +99,14 @@ impl Node {
             self.apply_join_options();
             self.follow_dissolutions();
         }
-        if soon >= self.discovery.next() {
+        if self.schedule.is_due(self.discovery.next()) {
             self.announce();
         }
-        if soon >= self.next_dial {
+        if self.schedule.dial_is_due() {
             let missing = self.dial_missing();
             // Whatever may part a member from somebody has it look at once.
             let rests = self.state == State::Member && !missing;
-            self.next_dial = now + self.config.timings.redial * if rests { 10 } else { 1 };
+            self.schedule.dial_at(now + self.config.timings.redial * if rests { 10 } else { 1 });
         }
         self.notice_cluster();
         self.maybe_found();
@@ -194,8 +195,7 @@ impl Node {
     fn cluster_due(&self) -> Time {
         let mut due = self.raft.as_ref().map_or(Time(u64::MAX), |raft| raft.next_timeout());
         if self.started {
-            due = due.min(self.next_alive).min(self.discovery.next());
-            due = due.min(self.next_dial);
+            due = due.min(self.schedule.next_periodic()).min(self.discovery.next());
             match self.state {
                 State::Discovering => {
                     let decision = self.discovery.decision(self.config.timings.found_wait);
@@ -212,7 +212,7 @@ impl Node {
 
     fn earliest(&self) -> Time {
         let sooner = |due: Time, next: Option<Time>| next.map_or(due, |at| due.min(at));
-        let mut due = sooner(self.cluster_due, self.next_import());
+        let mut due = sooner(self.schedule.cluster_due(), self.next_import());
         due = sooner(due, self.next_dropped());
         due = sooner(due, self.shards.next());
         due = sooner(due, self.sql.next());

@@ -388,7 +388,7 @@ impl Node {
                 shard.tick(now);
             }
         }
-        if self.shards.next_duties.is_some_and(|at| at <= self.soon) {
+        if self.shards.next_duties.is_some_and(|at| self.schedule.is_due(at)) {
             self.shards.next_duties =
                 (!self.shards.all.is_empty()).then_some(now + self.config.timings.heartbeat);
             self.do_duties();

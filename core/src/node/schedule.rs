@@ -1,0 +1,121 @@
+//! The node's own timers, and the flag that lets it skip cluster work on most inputs.
+
+use std::time::Duration;
+
+use crate::time::Time;
+
+/// Tracks when periodic work is due, and whether cluster work can be skipped.
+#[derive(Debug)]
+pub(super) struct Schedule {
+    next_dial: Time,
+    next_alive: Time,
+    /// Regular work that is due up to here is done with this input. A timer does that of the next moment
+    /// too, so that one does for all of it.
+    soon: Time,
+    /// When the next input was due at the latest: later than that, this node was paused.
+    due: Option<Time>,
+    /// Something has happened that may concern more than copies of shards.
+    stirred: bool,
+    /// What concerns the cluster need not be looked at before, unless something stirs.
+    calm_until: Option<Time>,
+    /// When the machines that concern the cluster are due.
+    cluster_due: Time,
+}
+
+impl Schedule {
+    pub(super) fn new(now: Time) -> Self {
+        Self {
+            next_dial: now,
+            next_alive: now,
+            soon: now,
+            due: None,
+            stirred: true,
+            calm_until: None,
+            cluster_due: now,
+        }
+    }
+
+    /// Starts an input. Periodic work that is due within `slack` runs with it.
+    pub(super) fn begin_input(&mut self, now: Time, slack: Duration) {
+        self.soon = now + slack;
+    }
+
+    /// Whether periodic work scheduled for `at` runs with the current input.
+    pub(super) fn is_due(&self, at: Time) -> bool {
+        self.soon >= at
+    }
+
+    pub(super) fn due(&self) -> Option<Time> {
+        self.due
+    }
+
+    pub(super) fn set_due(&mut self, due: Option<Time>) {
+        self.due = due;
+    }
+
+    /// Records a change that requires cluster work.
+    pub(super) fn mark_dirty(&mut self) {
+        self.stirred = true;
+    }
+
+    pub(super) fn clear_dirty(&mut self) {
+        self.stirred = false;
+    }
+
+    pub(super) fn is_dirty(&self) -> bool {
+        self.stirred
+    }
+
+    /// Whether cluster work can be skipped for the current input.
+    pub(super) fn is_idle(&self) -> bool {
+        !self.stirred && self.calm_until.is_some_and(|until| self.soon < until)
+    }
+
+    pub(super) fn cluster_due(&self) -> Time {
+        self.cluster_due
+    }
+
+    /// Sets the next deadline of cluster work. If `idle`, that work can be skipped until then.
+    pub(super) fn set_cluster_due(&mut self, at: Time, idle: bool) {
+        self.cluster_due = at;
+        self.calm_until = idle.then_some(at);
+    }
+
+    pub(super) fn dial_at(&mut self, at: Time) {
+        self.next_dial = at;
+    }
+
+    pub(super) fn dial_is_due(&self) -> bool {
+        self.is_due(self.next_dial)
+    }
+
+    /// Returns whether a keepalive is due, and if so schedules the following one for `next`.
+    pub(super) fn take_keepalive(&mut self, next: Time) -> bool {
+        let due = self.is_due(self.next_alive);
+        if due {
+            self.next_alive = next;
+        }
+        due
+    }
+
+    /// The earlier of the dial and keepalive timers.
+    pub(super) fn next_periodic(&self) -> Time {
+        self.next_dial.min(self.next_alive)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cluster_work_is_skipped_until_a_change_or_the_deadline() {
+        let mut schedule = Schedule::new(Time(0));
+        schedule.set_cluster_due(Time(100), true);
+        assert!(!schedule.is_idle());
+        schedule.clear_dirty();
+        assert!(schedule.is_idle());
+        schedule.begin_input(Time(90), Duration::from_nanos(10));
+        assert!(!schedule.is_idle());
+    }
+}
