@@ -263,7 +263,7 @@ impl Node {
         if self.state == State::Leaving || self.coordinator.proposed.contains_key(&me) {
             return;
         }
-        self.correct(me, server, self.name(), (self.config.addresses, self.start));
+        self.correct(me, server, self.name(), (self.config.addresses, self.identity.start()));
     }
 
     fn correct(

@@ -954,7 +954,7 @@ impl Node {
     /// Tells every peer of those copies of which there is news, and of all from time to time: a report
     /// is lost with its link, or comes before the document that says what it is about.
     fn tell_of_copies(&mut self) {
-        let Some(cluster) = self.identity.cluster.filter(|_| self.cluster_durable) else { return };
+        let Some(cluster) = self.identity.known_cluster() else { return };
         let again = self.now >= self.copies.tell_all;
         if again {
             self.copies.tell_all = self.now + TELL_AGAIN;
@@ -1008,7 +1008,7 @@ impl Node {
     pub(super) fn tell_peer_of_copies(&mut self, peer: NodeId) {
         // Others may follow at once: of several donors the first to be reached need not be the best.
         self.copies.next = self.copies.next.min(self.now + ARRIVALS);
-        let Some(cluster) = self.identity.cluster.filter(|_| self.cluster_durable) else { return };
+        let Some(cluster) = self.identity.known_cluster() else { return };
         let all: Vec<(LogId, CopyReport)> =
             self.copies.told.iter().map(|(log, report)| (*log, report.clone())).collect();
         self.send_reports(cluster, &all, Some(peer));

@@ -275,7 +275,7 @@ impl Node {
     /// Dials whoever should be linked and is not: the surest first, then whoever has waited longest. Whether
     /// there is anybody, also if it is not time yet.
     pub(super) fn dial_missing(&mut self) -> bool {
-        if !self.started {
+        if !self.identity.started() {
             return true;
         }
         let now = self.now;

@@ -99,7 +99,7 @@ impl Node {
     }
 
     fn send_announce(&mut self) {
-        if !self.config.multicast || !self.started || self.state == State::Leaving {
+        if !self.config.multicast || !self.identity.started() || self.state == State::Leaving {
             return;
         }
         let mut address = self.config.addresses.node;
@@ -109,7 +109,7 @@ impl Node {
         let announce = Announce {
             group: wire::group_hash(&self.config.group),
             node: self.id(),
-            cluster: self.known_cluster(),
+            cluster: self.identity.known_cluster(),
             address,
             seeking: self.is_seeking(),
         };
@@ -179,7 +179,10 @@ impl Node {
         }
         let (now, timings) = (self.now, &self.config.timings);
         let waited = now.since(self.discovery.since);
-        if self.state != State::Discovering || !self.started || waited < timings.found_wait {
+        if self.state != State::Discovering
+            || !self.identity.started()
+            || waited < timings.found_wait
+        {
             return;
         }
         if self.config.join.role == Some(Role::Replica) {
@@ -235,21 +238,20 @@ impl Node {
             node: self.id(),
             name: name.clone(),
             addresses: self.config.addresses,
-            start: self.start,
+            start: self.identity.start(),
             defaults: Box::new(self.config.defaults.clone()),
         };
         let data = super::document::encode_command(&command);
         let (state, entries) = Raft::founding(self.id(), data, ConfigVersion(1));
         self.set_state(State::Founding);
-        self.identity.cluster = Some(cluster);
-        self.identity.name = Some(name);
+        self.identity.enter_cluster(cluster, name);
         let log = LogId::CONFIGURATION;
         // A founding that a crash cut short may have left its entries: they are nobody's now.
         self.persist.push(StorageOp::DropLog { log }, None);
         self.persist.push(StorageOp::Append { log, entries: entries.clone() }, None);
         self.persist.push(StorageOp::HardState { log, state }, None);
         // Last, so that a directory that knows its cluster knows the cluster's first entries too.
-        self.persist.push(StorageOp::Identity(self.identity.clone()), Some(Then::Founded));
+        self.persist.push(self.identity.storage_op(), Some(Then::Founded));
         let recovered = RecoveredLog { hard_state: state, entries, ..RecoveredLog::default() };
         self.founding = Some(recovered);
         if faults::active(Fault::FounderDoesNotPersist) {
@@ -260,7 +262,7 @@ impl Node {
     /// The founding is durable: from here on the cluster exists.
     pub(super) fn on_founded(&mut self) {
         let Some(recovered) = self.founding.take() else { return };
-        self.cluster_durable = true;
+        self.identity.mark_cluster_durable();
         self.open_log(recovered);
         self.set_state(State::Member);
         self.discovery.announce_soon(self.now);

@@ -61,7 +61,9 @@ impl Node {
             return;
         };
         // An entry that lacks the current start is out of date.
-        let Some(server) = config.servers.get(&node).filter(|s| s.start == Some(self.start)) else {
+        let Some(server) =
+            config.servers.get(&node).filter(|s| s.start == Some(self.identity.start()))
+        else {
             return;
         };
         if self.joining.options_applied == Some(server.joined) {
@@ -202,7 +204,7 @@ impl Node {
             node: self.id(),
             name: self.name(),
             addresses: self.config.addresses,
-            start: Some(self.start),
+            start: Some(self.identity.start()),
             dissolved_from: None,
             brings: None,
         };
@@ -314,13 +316,11 @@ impl Node {
         if self.identity.cluster.is_some() {
             return; // Not the cluster that was asked for.
         }
-        self.identity.cluster = Some(cluster);
-        self.identity.name = Some(self.name());
-        self.identity.brings = None;
+        self.identity.enter_cluster(cluster, self.name());
         // A founding that a crash cut short may have left its entries. Read back under the identity
         // of this cluster, they would make the node a leader by itself.
         self.persist.push(StorageOp::DropLog { log: LogId::CONFIGURATION }, None);
-        self.persist.push(StorageOp::Identity(self.identity.clone()), Some(Then::Joined));
+        self.persist.push(self.identity.storage_op(), Some(Then::Joined));
         // The log is there at once, so that nothing the coordinator sends is missed; what it says
         // itself waits for the identity to be durable.
         self.open_log(RecoveredLog::default());

@@ -251,7 +251,7 @@ impl Node {
     }
 
     fn send_hello(&mut self, link: LinkId) {
-        if !self.started {
+        if !self.identity.started() {
             return; // A crash would take this start back; the hello follows when it is durable.
         }
         let Some((peer, theirs)) = self.links.all.get(&link).map(|l| (l.peer, l.hello.as_ref()))
@@ -282,7 +282,7 @@ impl Node {
         let raft = self.raft.as_ref();
         Hello {
             name: self.name(),
-            start: self.start,
+            start: self.identity.start(),
             recent: self.identity.starts[known.saturating_sub(Hello::RECENT_MAX)..].to_vec(),
             remembered: None,
             last_index: raft.map(|r| r.last_index()).unwrap_or_default(),
@@ -390,7 +390,7 @@ impl Node {
 
     pub(super) fn on_welcome(&mut self, id: LinkId, start: Start) {
         let Some(link) = self.links.all.get_mut(&id) else { return };
-        if start == self.start && !link.welcomed {
+        if start == self.identity.start() && !link.welcomed {
             link.welcomed = true;
             let peer = link.peer;
             self.links.note(peer);

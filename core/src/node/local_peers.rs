@@ -78,7 +78,7 @@ impl Node {
     /// The peer on link `id`, if it runs on this host and belongs to this cluster.
     fn local_peer(&self, id: LinkId) -> Option<NodeId> {
         let link = self.links.all.get(&id).filter(|link| link.same_host)?;
-        let same_cluster = link.info.as_ref()?.cluster? == self.known_cluster()?;
+        let same_cluster = link.info.as_ref()?.cluster? == self.identity.known_cluster()?;
         (same_cluster && link.speaks(Protocol::SAFE_DEFAULTS)).then_some(link.peer)
     }
 

@@ -22,6 +22,7 @@ mod dialer;
 mod discovery;
 mod document;
 mod dropped;
+mod identity;
 mod joining;
 mod leaving;
 mod links;
@@ -66,12 +67,13 @@ pub use conflict::MergeError;
 pub use seeds::{BootstrapBlocker, SeedSource, SeedSourceKind, SeedSourceState};
 
 use crate::configuration::Configuration;
-use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId, Start};
+use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId};
 use crate::raft::{Content, Raft, Settings};
-use crate::storage::{Identity, Recovered, RecoveredLog, StorageOp};
+use crate::storage::{Recovered, RecoveredLog};
 use crate::time::Time;
 use crate::wire::{self, Packet};
 pub use document::decode_command;
+use identity::LocalIdentity;
 pub use local_peers::{LocalAccess, LocalPeers};
 pub use orders::{CopyOrder, OwnCopy};
 use persist::Then;
@@ -89,12 +91,7 @@ pub struct Node {
     /// Why it stops, until all that this input caused has gone out before it.
     stopping: Option<StopReason>,
 
-    identity: Identity,
-    start: Start,
-    /// This start is durable: contact is allowed.
-    started: bool,
-    /// The cluster in the identity is durable: it may be spoken of.
-    cluster_durable: bool,
+    identity: LocalIdentity,
     state: State,
     persist: persist::Persist,
 
@@ -133,18 +130,9 @@ impl Node {
     #[must_use]
     pub fn new(config: NodeConfig, recovered: Recovered, seed: [u8; 32], now: Time) -> Self {
         let mut rng = ChaCha8Rng::from_seed(seed);
-        let Recovered { mut identity, peer_starts, mut logs } = recovered;
-        let number = identity.starts.last().map_or(0, |s| s.number).saturating_add(1);
-        let start = Start { number, nonce: rng.next_u64(), protocol: config.protocol };
-        identity.starts.push(start);
-        if identity.starts.len() > Identity::STARTS_MAX {
-            identity.starts.remove(0);
-        }
-        let member = identity.cluster.is_some();
-        if member && config.name.is_some() {
-            // Started without a name some day, it goes by the last one that it was given.
-            identity.name.clone_from(&config.name);
-        }
+        let Recovered { identity, peer_starts, mut logs } = recovered;
+        let identity = LocalIdentity::new(identity, &config, rng.next_u64());
+        let (member, number) = (identity.cluster.is_some(), identity.start().number);
         let local_peers = LocalPeers::new(identity.node, number, config.local_access);
         let mut node = Self {
             config,
@@ -154,9 +142,7 @@ impl Node {
             stopped: false,
             stopping: None,
             identity,
-            start,
-            started: false,
-            cluster_durable: member,
+
             state: if member { State::Returning } else { State::Discovering },
             persist: persist::Persist::default(),
             raft: None,
@@ -186,7 +172,7 @@ impl Node {
             schedule: schedule::Schedule::new(now),
         };
         node.out.push_back(Output::Event(Event::State(node.state)));
-        node.persist.push(StorageOp::Identity(node.identity.clone()), Some(Then::Started));
+        node.persist.push(node.identity.storage_op(), Some(Then::Started));
         if member {
             let configuration = logs.remove(&LogId::CONFIGURATION).unwrap_or_default();
             if configuration.damaged {
@@ -269,7 +255,7 @@ impl Node {
     /// The cluster it belongs to, if that is durable.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
-        self.known_cluster()
+        self.identity.known_cluster()
     }
 
     fn route(&mut self, input: Input) {
@@ -479,14 +465,14 @@ impl Node {
         for then in then {
             match then {
                 Then::Started => {
-                    self.started = true;
+                    self.identity.mark_start_durable();
                     self.discovery.begin(self.now);
                     self.schedule.dial_at(self.now);
                     self.send_hellos();
                 }
                 Then::Remembered { link, peer, start } => self.remembered(link, peer, start),
                 Then::Founded => self.on_founded(),
-                Then::Joined => self.cluster_durable = true,
+                Then::Joined => self.identity.mark_cluster_durable(),
                 Then::Begun(log) => self.on_begun(log),
             }
         }

@@ -39,7 +39,8 @@ impl Node {
 
     /// Sends the document to a peer that was in it and is not any more, once in each version.
     pub(super) fn send_document(&mut self, id: LinkId) {
-        let (Some(document), Some(cluster)) = (&self.document, self.known_cluster()) else {
+        let (Some(document), Some(cluster)) = (&self.document, self.identity.known_cluster())
+        else {
             return;
         };
         let Some(link) = self.links.all.get_mut(&id).filter(|link| link.usable()) else { return };

@@ -23,7 +23,7 @@ impl Node {
     /// Tells a peer what it has promised.
     pub(super) fn send_promises(&mut self, link: LinkId, peer: NodeId) {
         let understands = self.links.all.get(&link).is_some_and(|l| l.speaks(Protocol::PROMISED));
-        let Some(cluster) = self.known_cluster().filter(|_| understands) else { return };
+        let Some(cluster) = self.identity.known_cluster().filter(|_| understands) else { return };
         let made = self.logs().filter_map(|(log, raft)| Some((log, raft.promise_of(peer)?)));
         let made: Vec<(LogId, Promise)> = made.collect();
         for logs in made.chunks(LOGS_MAX) {
@@ -53,7 +53,7 @@ impl Node {
     /// is nothing to hold that against.
     pub(super) fn end_of(&self, cluster: ClusterId, log: LogId) -> Option<(Term, Index)> {
         let nothing = (Term::ZERO, Index::ZERO);
-        let Some(own) = self.known_cluster() else {
+        let Some(own) = self.identity.known_cluster() else {
             // Nothing is acknowledged before the cluster is durable, and no directory loses that.
             return Some(nothing);
         };

@@ -112,7 +112,7 @@ impl Node {
         let is_current = |config: &&Configuration| {
             let own = config.servers.get(&self.id());
             own.is_some_and(|own| {
-                own.status == ServerStatus::Online && own.start == Some(self.start)
+                own.status == ServerStatus::Online && own.start == Some(self.identity.start())
             })
         };
         let config =

@@ -32,7 +32,7 @@ impl Node {
     /// Whether what this node tells its peers has changed since it was last asked.
     pub(super) fn news(&mut self) -> bool {
         let basis = Basis {
-            cluster: self.known_cluster(),
+            cluster: self.identity.known_cluster(),
             state: self.state,
             version: self.document.as_ref().map(|d| d.version).unwrap_or_default(),
             coordinator: self.known_coordinator(),
@@ -47,15 +47,10 @@ impl Node {
         true
     }
 
-    /// The cluster this node may speak of: only once that is durable.
-    pub(super) fn known_cluster(&self) -> Option<ClusterId> {
-        self.identity.cluster.filter(|_| self.cluster_durable)
-    }
-
     /// The logs led here that do without `peer`, once it is out of the configuration: it may be waiting
     /// for that to stop.
     fn released(&self, peer: NodeId, theirs: Option<&Info>) -> BTreeSet<LogId> {
-        let own = self.known_cluster();
+        let own = self.identity.known_cluster();
         let was_here = own.is_some() && theirs.is_some_and(|info| info.cluster == own);
         if !was_here || self.document.is_none() || self.is_server(peer) {
             return BTreeSet::new();
@@ -80,7 +75,7 @@ impl Node {
         let absorption = other.and_then(|c| document.and_then(|d| d.absorbed.get(&c)));
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         Info {
-            cluster: self.known_cluster(),
+            cluster: self.identity.known_cluster(),
             seeking: self.is_seeking(),
             version: document.map(|d| d.version).unwrap_or_default(),
             servers: document.map_or(0, |d| count(d.servers.len())),
@@ -215,7 +210,7 @@ impl Node {
             name: self.name(),
             state: self.state,
             group: self.config.group.clone(),
-            cluster: self.known_cluster(),
+            cluster: self.identity.known_cluster(),
             term: raft.map(|r| r.term()).unwrap_or_default(),
             coordinator: raft.and_then(|r| r.leader()),
             configuration: document.cloned(),
@@ -240,7 +235,7 @@ impl Node {
             expect,
             damaged: raft.is_some_and(|r| r.abstains())
                 || self.shards().any(|(_, shard)| shard.log().abstains()),
-            start: self.started.then_some(self.start),
+            start: self.identity.started().then_some(self.identity.start()),
             last_index: raft.map(|r| r.last_index().0).unwrap_or_default(),
             commit: raft.map(|r| r.commit().0).unwrap_or_default(),
             copies: self.known_copies(|_| true),

@@ -412,7 +412,7 @@ impl Node {
             Request::Leave => is_server,
             Request::Change(ConfigCommand::SetCopy { .. } | ConfigCommand::Born { .. }) => {
                 // Who was taken out may lead a shard until others can.
-                let known = self.known_cluster();
+                let known = self.identity.known_cluster();
                 is_server || self.links.info(from).is_some_and(|info| info.cluster == known)
             }
             Request::Change(command) => is_server && command.is_of_operator(),

@@ -53,7 +53,9 @@ impl Node {
     /// Until when the machines that concern the cluster can be left alone, if at all.
     fn look_ahead(&mut self) {
         // In any other state, and without a leader, time alone may change what is to be done.
-        let settled = self.state == State::Member && self.started && self.cluster_durable;
+        let settled = self.state == State::Member
+            && self.identity.started()
+            && self.identity.known_cluster().is_some();
         let led = self.raft.as_ref().is_some_and(|raft| raft.leader().is_some());
         let told = self.leaderless_since.is_none() && self.told_no_quorum.is_none();
         let stays =
@@ -81,7 +83,7 @@ impl Node {
         {
             raft.tick(now);
         }
-        if self.started && !self.stopped {
+        if self.identity.started() && !self.stopped {
             self.run_timers();
         }
         if !self.stopped {
@@ -178,7 +180,7 @@ impl Node {
     /// Returns how many there were.
     fn send_configuration_messages(&mut self) -> usize {
         let mut count = 0;
-        let cluster = self.identity.cluster.filter(|_| !self.stopped && self.cluster_durable);
+        let cluster = self.identity.known_cluster().filter(|_| !self.stopped);
         let Some(cluster) = cluster else { return count };
         while let Some((to, message)) = self.raft.as_mut().and_then(|raft| raft.next_message()) {
             count += 1;
@@ -194,7 +196,7 @@ impl Node {
     /// When the machines that concern the cluster are due.
     fn cluster_due(&self) -> Time {
         let mut due = self.raft.as_ref().map_or(Time(u64::MAX), |raft| raft.next_timeout());
-        if self.started {
+        if self.identity.started() {
             due = due.min(self.schedule.next_periodic()).min(self.discovery.next());
             match self.state {
                 State::Discovering => {

@@ -587,7 +587,7 @@ impl Node {
     /// Hands out what has come of the shards that something happened to: messages, calls, answers.
     pub(super) fn drain_shards(&mut self) {
         let (mut small, mut forgotten) = (Small::default(), None);
-        let cluster = self.identity.cluster.filter(|_| self.cluster_durable && !self.stopped);
+        let cluster = self.identity.known_cluster().filter(|_| !self.stopped);
         while let Some(log) = self.shards.touched.pop_first() {
             let Some(shard) = self.shards.all.get_mut(&log) else { continue };
             while let Some((to, message)) = shard.next_message() {

@@ -47,7 +47,8 @@ impl Node {
             self.on_sqlite_versions(peer, &[report]);
         } else if self.config.protocol >= Protocol::SQLITE_VERSIONS {
             let version = self.config.sqlite_version;
-            let own = VersionReport { node: self.id(), start: self.start.number, version };
+            let own =
+                VersionReport { node: self.id(), start: self.identity.start().number, version };
             let others = self.links.sqlite_versions.reports.values().copied();
             let others = others.filter(|report| self.is_server(report.node));
             let reports = std::iter::once(own).chain(others).take(VERSIONS_MAX).collect();

@@ -23,7 +23,7 @@ impl Node {
         if let Some(addr) = dialed {
             self.dialer.met_twin(self.now, addr, self.config.timings.redial);
         }
-        if !self.started || self.links.twins.len() >= TWINS_MAX {
+        if !self.identity.started() || self.links.twins.len() >= TWINS_MAX {
             self.out.push_back(Output::Close { link });
             return;
         }
@@ -40,7 +40,11 @@ impl Node {
             term: raft.term(),
             index: raft.last_index(),
         });
-        Hello { remembered: acknowledged.map(|_| self.start), acknowledged, ..self.hello() }
+        Hello {
+            remembered: acknowledged.map(|_| self.identity.start()),
+            acknowledged,
+            ..self.hello()
+        }
     }
 
     fn takes_part(&self) -> bool {

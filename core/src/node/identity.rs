@@ -1,0 +1,93 @@
+//! This node's identity, and which parts of it are durable.
+
+use std::ops::Deref;
+
+use super::NodeConfig;
+use crate::ids::{ClusterId, Start};
+use crate::storage::{Identity, StorageOp};
+
+/// The stored [`Identity`] and the current run of the process. Dereferences to the former.
+#[derive(Debug)]
+pub(super) struct LocalIdentity {
+    identity: Identity,
+    start: Start,
+    /// This start is durable: contact is allowed.
+    started: bool,
+    /// The cluster in the identity is durable: it may be spoken of.
+    cluster_durable: bool,
+}
+
+impl LocalIdentity {
+    /// Adds a new start to the recovered identity.
+    pub(super) fn new(mut identity: Identity, config: &NodeConfig, nonce: u64) -> Self {
+        let number = identity.starts.last().map_or(0, |s| s.number).saturating_add(1);
+        let start = Start { number, nonce, protocol: config.protocol };
+        identity.starts.push(start);
+        if identity.starts.len() > Identity::STARTS_MAX {
+            identity.starts.remove(0);
+        }
+        let member = identity.cluster.is_some();
+        if member && config.name.is_some() {
+            // Started without a name some day, it goes by the last one that it was given.
+            identity.name.clone_from(&config.name);
+        }
+        Self { identity, start, started: false, cluster_durable: member }
+    }
+
+    pub(super) fn start(&self) -> Start {
+        self.start
+    }
+
+    pub(super) fn started(&self) -> bool {
+        self.started
+    }
+
+    /// The cluster this node may speak of: only once that is durable.
+    pub(super) fn known_cluster(&self) -> Option<ClusterId> {
+        self.identity.cluster.filter(|_| self.cluster_durable)
+    }
+
+    /// Records the cluster that this node bootstrapped or joined. It is not durable yet.
+    pub(super) fn enter_cluster(&mut self, cluster: ClusterId, name: String) {
+        self.identity.cluster = Some(cluster);
+        self.identity.name = Some(name);
+        self.identity.brings = None;
+    }
+
+    /// The write that makes the current identity durable.
+    pub(super) fn storage_op(&self) -> StorageOp {
+        StorageOp::Identity(self.identity.clone())
+    }
+
+    pub(super) fn mark_start_durable(&mut self) {
+        self.started = true;
+    }
+
+    pub(super) fn mark_cluster_durable(&mut self) {
+        self.cluster_durable = true;
+    }
+}
+
+impl Deref for LocalIdentity {
+    type Target = Identity;
+
+    fn deref(&self) -> &Identity {
+        &self.identity
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::NodeId;
+
+    #[test]
+    fn the_cluster_is_reported_only_once_it_is_durable() {
+        let config = NodeConfig::loopback("demo", 1);
+        let mut identity = LocalIdentity::new(Identity::new(NodeId(1)), &config, 7);
+        identity.enter_cluster(ClusterId(5), "a".to_owned());
+        assert_eq!(identity.known_cluster(), None);
+        identity.mark_cluster_durable();
+        assert_eq!(identity.known_cluster(), Some(ClusterId(5)));
+    }
+}
