@@ -119,7 +119,7 @@ impl Node {
     fn remove_without_quorum(&mut self) {
         let (limit, me) = (self.config.timings.max_no_heartbeat, self.id());
         let Some(document) = self.document.clone() else { return };
-        if self.quorum_lost_for() < limit {
+        if self.reported.quorum_lost_for(self.now) < limit {
             return;
         }
         for (node, server) in &document.servers {

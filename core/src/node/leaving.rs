@@ -80,7 +80,8 @@ impl Node {
             }
             return;
         }
-        let hopeless = self.quorum_lost_for() >= self.config.timings.election_max * 3;
+        let hopeless =
+            self.reported.quorum_lost_for(self.now) >= self.config.timings.election_max * 3;
         if hopeless {
             self.finish_leaving(StopReason::LeftUnheard);
             return;

@@ -444,7 +444,7 @@ impl Node {
 
     /// Whether this cluster can decide, as far as this node knows, or could a moment ago.
     fn may_decide(&self) -> bool {
-        self.quorum_lost_for() <= self.config.timings.max_no_heartbeat
+        self.reported.quorum_lost_for(self.now) <= self.config.timings.max_no_heartbeat
     }
 
     /// Whether this cluster goes on with its databases, whoever says that it has ended. An old copy of a

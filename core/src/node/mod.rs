@@ -100,10 +100,8 @@ pub struct Node {
     document: Option<Arc<Configuration>>,
     /// What others have sent it of theirs: see `present`.
     told: Option<Arc<Configuration>>,
-    leaderless_since: Option<Time>,
-    told_no_quorum: Option<NoQuorum>,
-    told_infos: Option<report::Basis>,
 
+    reported: report::Reported,
     links: links::Links,
     local_peers: LocalPeers,
     dialer: dialer::Dialer,
@@ -149,9 +147,7 @@ impl Node {
             founding: None,
             document: None,
             told: None,
-            leaderless_since: None,
-            told_no_quorum: None,
-            told_infos: None,
+            reported: report::Reported::default(),
             links: links::Links::remembering(peer_starts),
             local_peers,
             dialer: dialer::Dialer::default(),

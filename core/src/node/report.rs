@@ -8,11 +8,12 @@ use super::{Event, NoQuorum, Node, Output, State, Status};
 use crate::configuration::{Rejection, ServerStatus};
 use crate::ids::{ClusterId, ConfigVersion, Index, LinkId, LogId, NodeId};
 use crate::raft::Raft;
+use crate::time::Time;
 use crate::wire::{Info, Packet};
 
 /// What every [`Info`] of a node is made of; while it is the same, there is nothing to tell.
 #[derive(Clone, PartialEq, Debug)]
-pub(super) struct Basis {
+struct Basis {
     cluster: Option<ClusterId>,
     state: State,
     version: ConfigVersion,
@@ -28,6 +29,45 @@ fn settled_membership(raft: &Raft) -> Option<Index> {
     (raft.is_settled_leader() && settled).then(|| raft.membership_index())
 }
 
+/// What this node last reported, so that only changes are reported again.
+#[derive(Default, Debug)]
+pub(super) struct Reported {
+    leaderless_since: Option<Time>,
+    told_no_quorum: Option<NoQuorum>,
+    told_infos: Option<Basis>,
+}
+
+impl Reported {
+    /// How long there has been no coordinator to be seen from here.
+    pub(super) fn quorum_lost_for(&self, now: Time) -> Duration {
+        self.leaderless_since.map_or(Duration::ZERO, |since| now.since(since))
+    }
+
+    /// Whether there is a coordinator and no loss of quorum remains to be retracted.
+    pub(super) fn has_quorum(&self) -> bool {
+        self.leaderless_since.is_none() && self.told_no_quorum.is_none()
+    }
+
+    fn set_leaderless(&mut self, now: Time, leaderless: bool) {
+        self.leaderless_since = leaderless.then(|| self.leaderless_since.unwrap_or(now));
+    }
+
+    /// Returns the event to emit if the quorum state has changed.
+    fn update_quorum(&mut self, lost: Option<NoQuorum>) -> Option<Event> {
+        if lost == self.told_no_quorum {
+            return None;
+        }
+        self.told_no_quorum.clone_from(&lost);
+        Some(lost.map_or(Event::QuorumRestored, Event::NoQuorum))
+    }
+
+    /// Returns whether `basis` differs from the previous one.
+    fn update_basis(&mut self, basis: Basis) -> bool {
+        let previous = self.told_infos.replace(basis);
+        previous != self.told_infos
+    }
+}
+
 impl Node {
     /// Whether what this node tells its peers has changed since it was last asked.
     pub(super) fn news(&mut self) -> bool {
@@ -40,11 +80,7 @@ impl Node {
             membership: self.raft.as_ref().and_then(settled_membership),
             clashes: self.bring.clashes(),
         };
-        if self.told_infos.as_ref() == Some(&basis) {
-            return false;
-        }
-        self.told_infos = Some(basis);
-        true
+        self.reported.update_basis(basis)
     }
 
     /// The logs led here that do without `peer`, once it is out of the configuration: it may be waiting
@@ -113,18 +149,14 @@ impl Node {
         }
     }
 
-    /// How long there has been no coordinator to be seen from here.
-    pub(super) fn quorum_lost_for(&self) -> Duration {
-        self.leaderless_since.map_or(Duration::ZERO, |since| self.now.since(since))
-    }
-
     /// Why nothing can be decided, as seen from here; `None` while there is a coordinator, or while
     /// there has not been one for too short a time to tell.
     #[must_use]
     pub(super) fn no_quorum(&self) -> Option<NoQuorum> {
         let raft = self.raft.as_ref()?;
         let limit = self.config.timings.election_max * 2;
-        if self.quorum_lost_for() < limit || raft.membership().voters().is_empty() {
+        if self.reported.quorum_lost_for(self.now) < limit || raft.membership().voters().is_empty()
+        {
             return None;
         }
         if self.was_expelled() && self.is_released_from(LogId::CONFIGURATION) {
@@ -159,21 +191,9 @@ impl Node {
     pub(super) fn watch_quorum(&mut self) {
         let now = self.now;
         let leaderless = self.raft.as_ref().is_some_and(|raft| raft.leader().is_none());
-        if !leaderless {
-            self.leaderless_since = None;
-        } else if self.leaderless_since.is_none() {
-            self.leaderless_since = Some(now);
-        }
-        let lost = self.no_quorum();
-        if lost == self.told_no_quorum {
-            return;
-        }
-        let event = match &lost {
-            Some(reason) => Event::NoQuorum(reason.clone()),
-            None => Event::QuorumRestored,
-        };
-        self.told_no_quorum = lost;
-        self.out.push_back(Output::Event(event));
+        self.reported.set_leaderless(now, leaderless);
+        let event = self.reported.update_quorum(self.no_quorum());
+        self.out.extend(event.map(Output::Event));
     }
 
     /// Whether `node` is this node, or is connected and was heard from recently.
@@ -197,7 +217,7 @@ impl Node {
 
     /// What this node knows, for people.
     #[must_use]
-    pub fn status(&self, now: crate::time::Time) -> Status {
+    pub fn status(&self, now: Time) -> Status {
         let raft = self.raft.as_ref();
         let document = self.document.as_ref();
         let expect = document.filter(|d| !d.expect_met).map(|d| {

@@ -57,7 +57,7 @@ impl Node {
             && self.identity.started()
             && self.identity.known_cluster().is_some();
         let led = self.raft.as_ref().is_some_and(|raft| raft.leader().is_some());
-        let told = self.leaderless_since.is_none() && self.told_no_quorum.is_none();
+        let told = self.reported.has_quorum();
         let stays =
             self.merge.dissolved.is_none() && !self.duties_have_changed() && !self.was_expelled();
         self.schedule.set_cluster_due(self.cluster_due(), settled && led && told && stays);
