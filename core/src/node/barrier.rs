@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::context::view;
 use super::{Node, Reply};
 use crate::configuration::{CopyStatus, ShardRef};
 use crate::copies::CopyState;
@@ -105,7 +106,7 @@ impl Node {
         version: ConfigVersion,
         scope: &BarrierScope,
     ) -> bool {
-        if !self.is_server(node) || !self.is_responsive(node) {
+        if !view!(self).is_server(node) || !self.is_responsive(node) {
             return false;
         }
         if node == self.id() {

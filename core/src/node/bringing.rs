@@ -12,6 +12,7 @@ use std::time::Duration;
 use rand_core::Rng as _;
 
 use super::conflict::MergePlan;
+use super::context::view;
 use super::document::decode_command;
 use super::merge::Other;
 use super::persist::Then;
@@ -279,7 +280,7 @@ impl Node {
         let attempt = self.attempt(id);
         let bringing = Box::new(Bringing {
             holder: self.id(),
-            name: self.name(),
+            name: view!(self).name(),
             attempt,
             databases: databases.clone(),
         });

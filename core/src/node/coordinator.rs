@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use super::context::view;
 use super::{Event, Node, Output, State};
 use crate::configuration::{
     Addresses, AutoRemove, ConfigCommand, Configuration, Reach, Registration, RemoveReason, Server,
@@ -263,7 +264,12 @@ impl Node {
         if self.state == State::Leaving || self.coordinator.proposed.contains_key(&me) {
             return;
         }
-        self.correct(me, server, self.name(), (self.config.addresses, self.identity.start()));
+        self.correct(
+            me,
+            server,
+            view!(self).name(),
+            (self.config.addresses, self.identity.start()),
+        );
     }
 
     fn correct(

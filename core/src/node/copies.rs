@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand_core::Rng as _;
 
+use super::context::{context, view};
 use super::orders::Orders;
 use super::{Event, Node, Output, SyncStart};
 use crate::configuration::{ConfigCommand, CopyStatus, Rejection, ShardRef};
@@ -227,7 +228,7 @@ impl Node {
 
     fn begin_transfers(&mut self) {
         let Some(document) = self.document.clone() else { return };
-        let (member, me) = (self.takes_requests(), self.id());
+        let (member, me) = (view!(self).takes_requests(), self.id());
         let mut needing = BTreeSet::new();
         for shard in document.shards() {
             let log = shard.shard.log;
@@ -482,7 +483,7 @@ impl Node {
         }
         keepers.remove(&self.id());
         for node in keepers {
-            self.send_copy_message(log, node, CopyMessage::Hold { after });
+            context!(self).send_copy_message(log, node, CopyMessage::Hold { after });
         }
         self.on_hold(self.id(), log, after);
     }
@@ -490,7 +491,7 @@ impl Node {
     fn hold_at_owner(&mut self, log: LogId, after: Index) {
         let owner = self.shards.all.get(&log).and_then(|held| held.log().leader());
         if let Some(owner) = owner.filter(|owner| *owner != self.id()) {
-            self.send_copy_message(log, owner, CopyMessage::Hold { after });
+            context!(self).send_copy_message(log, owner, CopyMessage::Hold { after });
         }
     }
 
@@ -500,7 +501,9 @@ impl Node {
             let donor = receiving.machine.donor();
             let Some(step) = receiving.machine.next_step() else { return };
             match step {
-                IncomingStep::Send(message) => self.send_copy_message(log, donor, message),
+                IncomingStep::Send(message) => {
+                    context!(self).send_copy_message(log, donor, message)
+                }
                 IncomingStep::Call(call) => self.out.push_back(Output::Copy { log, call }),
                 IncomingStep::DonorFailed { reason, refused } => {
                     let rest = if refused { DONOR_REFUSED } else { DONOR_REST };
@@ -565,19 +568,12 @@ impl Node {
         self.out.push_back(Output::Event(failed));
     }
 
-    pub(super) fn send_copy_message(&mut self, log: LogId, to: NodeId, message: CopyMessage) {
-        let (Some(cluster), Some(link)) = (self.identity.cluster, self.links.usable(to)) else {
-            return;
-        };
-        self.send_packet(link, &Packet::Copy { cluster, log, message });
-    }
-
     /// A message about a full copy. Only servers of the cluster get any, and who votes on its log.
     pub(super) fn on_copy_message(&mut self, from: NodeId, log: LogId, message: CopyMessage) {
         let now = self.now;
         let gives = |receiving: &Receiving| receiving.machine.donor() == from;
         let gives = self.copies.incoming.get(&log).is_some_and(gives);
-        if !gives && !self.is_server(from) && !self.votes_in(log, from) {
+        if !gives && !view!(self).is_server(from) && !self.votes_in(log, from) {
             return;
         }
         match message {
@@ -686,7 +682,7 @@ impl Node {
     }
 
     fn refuse_copy(&mut self, log: LogId, (node, transfer): (NodeId, u64), reason: CopyRefusal) {
-        self.send_copy_message(log, node, CopyMessage::Refused { transfer, reason });
+        context!(self).send_copy_message(log, node, CopyMessage::Refused { transfer, reason });
     }
 
     /// Whether somebody fetches the copy of this shard from here.
@@ -698,7 +694,9 @@ impl Node {
         while let Some((log, machine)) = self.copies.outgoing.get_mut(&export) {
             let log = *log;
             match machine.next_step() {
-                Some(OutgoingStep::Send(to, message)) => self.send_copy_message(log, to, message),
+                Some(OutgoingStep::Send(to, message)) => {
+                    context!(self).send_copy_message(log, to, message)
+                }
                 Some(OutgoingStep::Call(call)) => self.out.push_back(Output::Copy { log, call }),
                 Some(OutgoingStep::Hold(after)) => {
                     self.on_hold(self.id(), log, after);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use super::context::context;
 use super::{DialError, Event, Node, Output, State};
 use crate::ids::NodeId;
 use crate::time::Time;
@@ -233,7 +234,7 @@ impl Node {
     pub(super) fn on_dial_failed(&mut self, addr: SocketAddr, error: DialError) {
         let (now, first) = (self.now, self.config.timings.redial);
         let slow = self.state == State::Member;
-        let spread = self.random(first / 2);
+        let spread = context!(self).random(first / 2);
         let listed = u32::try_from(self.config.seeds.len()).unwrap_or(u32::MAX);
         let known = self.dialer.target(addr).dialing == Some(Word::Member);
         let target = self.dialer.answered(addr);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::context::{context, view};
 use super::persist::Then;
 use super::{BootstrapBlocker, Node, Output, State};
 use crate::configuration::{ConfigCommand, Role};
@@ -90,10 +91,10 @@ impl Discovery {
 
 impl Node {
     pub(super) fn announce(&mut self) {
-        let seeking = self.is_seeking();
+        let seeking = view!(self).is_seeking();
         let timings = &self.config.timings;
         let every = if seeking { timings.announce_seeking } else { timings.announce_member };
-        let spread = self.random(every / 4);
+        let spread = context!(self).random(every / 4);
         self.discovery.next_announce = self.now + every + spread;
         self.send_announce();
     }
@@ -111,7 +112,7 @@ impl Node {
             node: self.id(),
             cluster: self.identity.known_cluster(),
             address,
-            seeking: self.is_seeking(),
+            seeking: view!(self).is_seeking(),
         };
         let bytes = Bytes::from(wire::encode_announce(&announce));
         self.out.push_back(Output::Datagram { bytes });
@@ -145,7 +146,7 @@ impl Node {
         if !self.links.any(announce.node) {
             self.schedule.dial_at(self.now);
         }
-        let answer = announce.seeking && !self.is_seeking();
+        let answer = announce.seeking && !view!(self).is_seeking();
         let due = self
             .discovery
             .last_answer
@@ -231,7 +232,7 @@ impl Node {
 
     fn found(&mut self) {
         let cluster = self.new_cluster_id();
-        let name = self.name();
+        let name = view!(self).name();
         let command = ConfigCommand::Found {
             cluster,
             group: self.config.group.clone(),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::context::view;
 use super::persist::Then;
 use super::{Event, Node, Output, State};
 use crate::configuration::{self, ConfigCommand, OperatorChange, Rejection};
@@ -186,7 +187,7 @@ impl Node {
         };
         let id = self.next_request();
         let request = Request::Join {
-            name: self.name(),
+            name: view!(self).name(),
             addresses: self.config.addresses,
             dissolved_from: self.identity.dissolved_from,
             brings: self.identity.brings,
@@ -202,7 +203,7 @@ impl Node {
     fn let_myself_in(&mut self) {
         let command = ConfigCommand::Join {
             node: self.id(),
-            name: self.name(),
+            name: view!(self).name(),
             addresses: self.config.addresses,
             start: Some(self.identity.start()),
             dissolved_from: None,
@@ -316,7 +317,7 @@ impl Node {
         if self.identity.cluster.is_some() {
             return; // Not the cluster that was asked for.
         }
-        self.identity.enter_cluster(cluster, self.name());
+        self.identity.enter_cluster(cluster, view!(self).name());
         // A founding that a crash cut short may have left its entries. Read back under the identity
         // of this cluster, they would make the node a leader by itself.
         self.persist.push(StorageOp::DropLog { log: LogId::CONFIGURATION }, None);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::context::view;
 use super::links::Link;
 use super::{CommandError, Node, Reply, State, StopReason};
 use crate::configuration::{Configuration, Registration, Rejection, Server};
@@ -128,7 +129,7 @@ impl Node {
     /// The coordinator's answer to the leave.
     pub(super) fn on_left(&mut self, reply: &Reply) {
         // The last master has nobody to take leave of: the cluster rests with it.
-        let last = CommandError::Refused(Rejection::LastMaster { name: self.name() });
+        let last = CommandError::Refused(Rejection::LastMaster { name: view!(self).name() });
         let reason = match reply {
             Reply::Done { version } => {
                 self.leaving.left_in = *version;
@@ -152,7 +153,7 @@ impl Node {
         }
         let keeps = |log, raft: &Raft| {
             raft.membership().is_voter(self.id())
-                && !self.is_dropped(log)
+                && !view!(self).is_dropped(log)
                 && !self.is_released_from(log)
         };
         self.logs().filter(|(log, raft)| keeps(*log, raft)).map(|(log, _)| log).collect()
@@ -174,7 +175,8 @@ impl Node {
         }
         let logs = self.shards().map(|(log, shard)| (log, shard.log()));
         let needing = logs.filter(|(log, raft)| {
-            !self.is_dropped(*log) && (self.is_needed(*log, raft) || self.is_last_source(*log))
+            !view!(self).is_dropped(*log)
+                && (self.is_needed(*log, raft) || self.is_last_source(*log))
         });
         let followed = |log, raft: &Raft| {
             raft.leader().is_some_and(|leader| leader != me) || self.gives_copy(log)
@@ -216,7 +218,7 @@ impl Node {
             let cluster = link.info.as_ref().and_then(|info| info.cluster);
             link.usable() && link.speaks(Protocol::DOCUMENT) && cluster == self.identity.cluster
         };
-        self.is_out() && self.is_server(self.id()) && self.links.all.values().any(tells)
+        self.is_out() && view!(self).is_server(self.id()) && self.links.all.values().any(tells)
     }
 
     /// Out of the configuration, it votes until the shard's log has committed that it does not: also where
@@ -230,7 +232,7 @@ impl Node {
             return true; // It is being handed over.
         }
         if self.is_out() {
-            let awaited = |node: NodeId| node != me && self.is_server(node);
+            let awaited = |node: NodeId| node != me && view!(self).is_server(node);
             // The log may not have come to those who have its shard by now.
             let shard = self.present().and_then(|document| document.shard_of(log));
             let heirs = shard.into_iter().flat_map(|shard| shard.shard.copies.keys().copied());
@@ -242,7 +244,8 @@ impl Node {
             return somebody && raft.may_vote() && !self.is_released_from(log);
         }
         let settled = !membership.is_joint() && raft.membership_index() <= raft.commit();
-        let out = |node: &NodeId| !self.is_server(*node) && self.links.usable(*node).is_some();
+        let out =
+            |node: &NodeId| !view!(self).is_server(*node) && self.links.usable(*node).is_some();
         let goes = |node: &NodeId| out(node) && self.peer_is_leaving(*node);
         if membership.voters().iter().any(out) || self.links.peers().keys().any(goes) {
             return true;

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
+use super::context::view;
 use super::persist::Then;
 use super::sqlite_versions::SqliteVersions;
 use super::{Event, Node, Output, StopReason};
@@ -188,7 +189,7 @@ impl Node {
         self.links.note(gone.peer);
         self.requests_link_down(link);
         self.sql_link_down(link);
-        self.measuring_link_down(link);
+        self.measuring.measuring_link_down(link);
         self.schedule.dial_at(self.now);
         if let Some(addr) = gone.dialed {
             self.dialer.lost(self.now, addr, gone.up, self.config.timings.redial);
@@ -261,7 +262,7 @@ impl Node {
         let contradiction = theirs.and_then(|hello| self.contradiction(peer, hello));
         let acknowledged = self.acknowledged_by(peer);
         let remembered = contradiction.or_else(|| self.known_starts(peer).max());
-        let hello = Hello { remembered, acknowledged, ..self.hello() };
+        let hello = Hello { remembered, acknowledged, ..view!(self).hello() };
         self.send_packet(link, &Packet::Hello(hello));
     }
 
@@ -274,22 +275,6 @@ impl Node {
         let votes = || raft.membership().is_voter(peer).then_some((Term(1), Index(1)));
         let (term, index) = matched.or_else(votes)?;
         Some(Acknowledged { cluster, term, index })
-    }
-
-    /// What this node says of itself to whomever.
-    pub(super) fn hello(&self) -> Hello {
-        let known = self.identity.starts.len();
-        let raft = self.raft.as_ref();
-        Hello {
-            name: self.name(),
-            start: self.identity.start(),
-            recent: self.identity.starts[known.saturating_sub(Hello::RECENT_MAX)..].to_vec(),
-            remembered: None,
-            last_index: raft.map(|r| r.last_index()).unwrap_or_default(),
-            term: raft.map(|r| r.term()).unwrap_or_default(),
-            acknowledged: None,
-            addresses: self.config.addresses,
-        }
     }
 
     pub(super) fn on_hello(&mut self, id: LinkId, hello: Hello) {

@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
+use super::context::view;
 use super::{Event, Node, Output};
 use crate::configuration::{Configuration, TokenHash};
 use crate::ids::{LinkId, NodeId};
@@ -85,7 +86,7 @@ impl Node {
     /// Sends the table if the peer does not have it. Must follow this node's `Info` on the link.
     pub(super) fn send_local_peers(&mut self, id: LinkId) {
         if self.local_peers.entries.is_empty()
-            || !self.local_peer(id).is_some_and(|peer| self.is_server(peer))
+            || !self.local_peer(id).is_some_and(|peer| view!(self).is_server(peer))
         {
             return;
         }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::context::{Context, view};
 use super::{CommandError, Node, Output, Reply};
 use crate::ids::{CommandId, LinkId, NodeId};
 use crate::measures::{Measures, NoMeasures, Owned, Traffic};
@@ -48,26 +49,28 @@ impl Measuring {
     pub(super) fn next(&self) -> Option<Time> {
         self.gathering.values().map(|gathering| gathering.until).min()
     }
-}
 
-impl Node {
     /// Asks every server, and answers when all have, or the time is up.
-    pub(super) fn gather_measures(&mut self, id: CommandId, timeout: Duration) {
-        if self.measuring.gathering.len() >= GATHERING_MAX {
-            self.reply(id, Reply::Failed(CommandError::Busy));
+    pub(super) fn gather_measures(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: CommandId,
+        timeout: Duration,
+    ) {
+        if self.gathering.len() >= GATHERING_MAX {
+            cx.reply(id, Reply::Failed(CommandError::Busy));
             return;
         }
-        self.measuring.last += 1;
-        let (number, me) = (self.measuring.last, self.id());
+        self.last += 1;
+        let (number, me) = (self.last, cx.id());
         let waiting = BTreeMap::from([(me, None)]);
-        let until = self.now + timeout;
+        let until = cx.now + timeout;
         let mut gathering = Gathering { id, until, waiting, told: BTreeMap::new() };
-        let document = self.document.clone();
-        let servers = document.iter().flat_map(|document| document.servers.keys());
+        let servers = cx.document.into_iter().flat_map(|document| document.servers.keys());
         for node in servers.copied().filter(|node| *node != me) {
-            match self.links.usable(node) {
+            match cx.links.usable(node) {
                 Some(link) => {
-                    self.send_packet(link, &Packet::Measure { id: number });
+                    cx.send_packet(link, &Packet::Measure { id: number });
                     gathering.waiting.insert(node, Some(link));
                 }
                 None => {
@@ -75,38 +78,39 @@ impl Node {
                 }
             }
         }
-        self.measuring.gathering.insert(number, gathering);
-        self.owe_measures(Asker::Own(number));
+        self.gathering.insert(number, gathering);
+        self.owe_measures(cx, Asker::Own(number));
     }
 
     /// A peer gathers.
-    pub(super) fn on_measure(&mut self, link: LinkId, peer: NodeId, id: u64) {
-        if self.is_server(peer) {
-            self.owe_measures(Asker::Peer { link, id });
+    pub(super) fn on_measure(&mut self, cx: &mut Context<'_>, link: LinkId, peer: NodeId, id: u64) {
+        if cx.is_server(peer) {
+            self.owe_measures(cx, Asker::Peer { link, id });
         } else {
-            self.counters.messages_dropped += 1;
+            cx.counters.messages_dropped += 1;
         }
     }
 
-    fn owe_measures(&mut self, asker: Asker) {
+    fn owe_measures(&mut self, cx: &mut Context<'_>, asker: Asker) {
         // Beyond the bound they are not told, and find out by their own deadlines.
-        if self.measuring.owed.len() < OWED_MAX {
-            self.measuring.owed.push(asker);
-            if self.measuring.owed.len() == 1 {
-                self.out.push_back(Output::CountTraffic);
+        if self.owed.len() < OWED_MAX {
+            self.owed.push(asker);
+            if self.owed.len() == 1 {
+                cx.out.push_back(Output::CountTraffic);
             }
         }
     }
 
     /// The adapter has counted what went over the links: all who wait are answered.
-    pub(super) fn on_traffic(&mut self, traffic: Vec<(NodeId, Traffic)>) {
-        let measures = self.measures(self.now, traffic);
-        for asker in std::mem::take(&mut self.measuring.owed) {
+    pub(super) fn on_traffic(&mut self, cx: &mut Context<'_>, measures: &Measures) {
+        for asker in std::mem::take(&mut self.owed) {
             match asker {
-                Asker::Own(number) => self.on_measured((None, self.id()), number, measures.clone()),
-                Asker::Peer { link, id } if self.links.all.contains_key(&link) => {
+                Asker::Own(number) => {
+                    self.on_measured(cx, (None, cx.id()), number, measures.clone())
+                }
+                Asker::Peer { link, id } if cx.links.all.contains_key(&link) => {
                     let measures = Box::new(measures.clone());
-                    self.send_packet(link, &Packet::Measured { id, measures });
+                    cx.send_packet(link, &Packet::Measured { id, measures });
                 }
                 Asker::Peer { .. } => {}
             }
@@ -116,21 +120,22 @@ impl Node {
     /// A server tells what it has measured.
     pub(super) fn on_measured(
         &mut self,
+        cx: &mut Context<'_>,
         (over, peer): (Option<LinkId>, NodeId),
         number: u64,
         measures: Measures,
     ) {
-        let Some(gathering) = self.measuring.gathering.get_mut(&number) else { return };
+        let Some(gathering) = self.gathering.get_mut(&number) else { return };
         if gathering.waiting.get(&peer) == Some(&over) {
             gathering.waiting.remove(&peer);
             gathering.told.insert(peer, Ok(measures));
         }
-        self.drive_measuring();
+        self.drive_measuring(cx);
     }
 
     /// Those that were asked over a link that is gone do not answer any more.
     pub(super) fn measuring_link_down(&mut self, link: LinkId) {
-        for gathering in self.measuring.gathering.values_mut() {
+        for gathering in self.gathering.values_mut() {
             let lost = gathering.waiting.extract_if(.., |_, over| *over == Some(link));
             let lost: Vec<NodeId> = lost.map(|(node, _)| node).collect();
             gathering.told.extend(lost.into_iter().map(|node| (node, Err(NoMeasures::OutOfReach))));
@@ -138,24 +143,26 @@ impl Node {
     }
 
     /// Answers those for whom all is there, or whose time is up.
-    pub(super) fn drive_measuring(&mut self) {
-        let now = self.now;
-        if self.measuring.gathering.is_empty() {
+    pub(super) fn drive_measuring(&mut self, cx: &mut Context<'_>) {
+        let now = cx.now;
+        if self.gathering.is_empty() {
             return;
         }
         let is_due = |_: &u64, of: &mut Gathering| of.waiting.is_empty() || now >= of.until;
-        let due: Vec<(u64, Gathering)> = self.measuring.gathering.extract_if(.., is_due).collect();
+        let due: Vec<(u64, Gathering)> = self.gathering.extract_if(.., is_due).collect();
         for (_, Gathering { id, waiting, mut told, .. }) in due {
             told.extend(waiting.into_keys().map(|node| (node, Err(NoMeasures::TooLate))));
-            self.reply(id, Reply::Measured { servers: told.into_iter().collect() });
+            cx.reply(id, Reply::Measured { servers: told.into_iter().collect() });
         }
     }
+}
 
+impl Node {
     /// What this node has measured of its own side, with what its adapter has counted.
     #[must_use]
     pub fn measures(&self, now: Time, traffic: Vec<(NodeId, Traffic)>) -> Measures {
         let peers_max = Measures::PEERS_MAX;
-        let of_servers = traffic.into_iter().filter(|(node, _)| self.is_server(*node));
+        let of_servers = traffic.into_iter().filter(|(node, _)| view!(self).is_server(*node));
         let mut followers: BTreeMap<NodeId, Latency> = BTreeMap::new();
         let mut owned = Vec::new();
         for (log, shard) in self.shards().filter(|(_, shard)| shard.log().is_leader()) {
@@ -166,11 +173,39 @@ impl Node {
                 *all = all.and(latency);
             }
         }
-        let followers = followers.into_iter().filter(|(node, _)| self.is_server(*node));
+        let followers = followers.into_iter().filter(|(node, _)| view!(self).is_server(*node));
         Measures {
             owned,
             followers: followers.take(peers_max).collect(),
             traffic: of_servers.take(peers_max).collect(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::tests::fixture::Fixture;
+
+    #[test]
+    fn concurrent_requests_share_one_traffic_count() {
+        let (mut node, mut measuring) = (Fixture::new(), Measuring::default());
+        for id in [1, 2] {
+            measuring.gather_measures(&mut node.context(), CommandId(id), Duration::from_secs(1));
+        }
+        assert!(matches!(node.outputs()[..], [Output::CountTraffic]));
+        measuring.on_traffic(&mut node.context(), &Measures::default());
+        assert!(matches!(node.outputs()[..], [Output::Reply { .. }, Output::Reply { .. }]));
+        assert_eq!(measuring.next(), None);
+    }
+
+    #[test]
+    fn a_server_that_misses_the_deadline_is_reported_as_late() {
+        let (mut node, mut measuring) = (Fixture::new(), Measuring::default());
+        measuring.gather_measures(&mut node.context(), CommandId(1), Duration::from_secs(1));
+        node.now = measuring.next().unwrap();
+        measuring.drive_measuring(&mut node.context());
+        let late = Reply::Measured { servers: vec![(NodeId(1), Err(NoMeasures::TooLate))] };
+        assert!(matches!(node.outputs().pop(), Some(Output::Reply { reply, .. }) if reply == late));
     }
 }

@@ -15,6 +15,7 @@ mod api;
 mod barrier;
 mod bringing;
 mod conflict;
+mod context;
 mod coordinator;
 mod copies;
 mod detector;
@@ -72,6 +73,7 @@ use crate::raft::{Content, Raft, Settings};
 use crate::storage::{Recovered, RecoveredLog};
 use crate::time::Time;
 use crate::wire::{self, Packet};
+use context::context;
 pub use document::decode_command;
 use identity::LocalIdentity;
 pub use local_peers::{LocalAccess, LocalPeers};
@@ -303,7 +305,10 @@ impl Node {
             Input::Engine { log, epoch, answer } => self.on_engine(log, epoch, answer),
             Input::LogRead { log, id, result } => self.on_log_read(log, id, result),
             Input::Copy { log, answer } => self.on_copy_answer(log, answer),
-            Input::Traffic { traffic } => self.on_traffic(traffic),
+            Input::Traffic { traffic } => {
+                let measures = self.measures(self.now, traffic);
+                self.measuring.on_traffic(context!(self), &measures);
+            }
         }
     }
 
@@ -431,9 +436,9 @@ impl Node {
             Packet::BarrierReached { id } => {
                 self.requests.barriers.confirm(self.now, CommandId(id), peer);
             }
-            Packet::Measure { id } => self.on_measure(link, peer, id),
+            Packet::Measure { id } => self.measuring.on_measure(context!(self), link, peer, id),
             Packet::Measured { id, measures } => {
-                self.on_measured((Some(link), peer), id, *measures);
+                self.measuring.on_measured(context!(self), (Some(link), peer), id, *measures);
             }
             Packet::Alive { heard } => self.detector.report(peer, &heard, self.now),
             Packet::Request { id, request } => self.on_peer_request(link, peer, id, request),
@@ -541,17 +546,6 @@ impl Node {
         self.stopping = Some(reason);
     }
 
-    fn is_seeking(&self) -> bool {
-        matches!(self.state, State::Discovering | State::Joining | State::Returning)
-    }
-
-    /// The name it goes by.
-    fn name(&self) -> String {
-        let had = || self.identity.name.clone();
-        let made = || format!("node-{}", self.identity.node.short());
-        self.config.name.clone().or_else(had).unwrap_or_else(made)
-    }
-
     fn requests_retry(&mut self) {
         self.requests.retry(self.now);
     }
@@ -565,11 +559,5 @@ impl Node {
         let mut seed = [0; 32];
         self.rng.fill_bytes(&mut seed);
         seed
-    }
-
-    /// A duration from zero to `max`.
-    fn random(&mut self, max: Duration) -> Duration {
-        let nanos = u64::try_from(max.as_nanos()).unwrap_or(u64::MAX).max(1);
-        Duration::from_nanos(self.rng.next_u64() % nanos)
     }
 }

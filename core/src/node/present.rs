@@ -8,35 +8,14 @@
 use std::sync::Arc;
 
 use super::Node;
+use super::context::view;
 use crate::configuration::Configuration;
-use crate::ids::{LinkId, LogId, NodeId};
+use crate::ids::LinkId;
 use crate::marks::sometimes;
 use crate::protocol::Protocol;
 use crate::wire::{Info, Packet};
 
 impl Node {
-    /// The newest committed document that this node knows, and goes by: that of its own log, unless it is
-    /// out and was told of a newer one.
-    #[must_use]
-    pub fn present(&self) -> Option<&Arc<Configuration>> {
-        let own = self.document.as_ref();
-        let newer = |told: &&Arc<Configuration>| {
-            Some(told.cluster) == self.identity.cluster
-                && own.is_none_or(|own| own.version < told.version)
-        };
-        self.told.as_ref().filter(newer).or(own)
-    }
-
-    /// Whether the configuration lists `node`.
-    pub(super) fn is_server(&self, node: NodeId) -> bool {
-        self.present().is_some_and(|document| document.servers.contains_key(&node))
-    }
-
-    /// Whether the database of this log is gone.
-    pub(super) fn is_dropped(&self, log: LogId) -> bool {
-        self.present().is_some_and(|document| document.is_dropped(log))
-    }
-
     /// Sends the document to a peer that was in it and is not any more, once in each version.
     pub(super) fn send_document(&mut self, id: LinkId) {
         let (Some(document), Some(cluster)) = (&self.document, self.identity.known_cluster())
@@ -75,5 +54,12 @@ impl Node {
         // It may be needed by a shard that it has not heard of yet, and have to begin its log.
         self.adopt_listed(&document);
         self.shards.hurry_duties(self.now);
+    }
+
+    /// The newest committed document that this node knows, and goes by: that of its own log, unless it is
+    /// out and was told of a newer one.
+    #[must_use]
+    pub fn present(&self) -> Option<&Arc<Configuration>> {
+        view!(self).present()
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use super::context::view;
 use super::{Event, NoQuorum, Node, Output, State, Status};
 use crate::configuration::{Rejection, ServerStatus};
 use crate::ids::{ClusterId, ConfigVersion, Index, LinkId, LogId, NodeId};
@@ -88,7 +89,7 @@ impl Node {
     fn released(&self, peer: NodeId, theirs: Option<&Info>) -> BTreeSet<LogId> {
         let own = self.identity.known_cluster();
         let was_here = own.is_some() && theirs.is_some_and(|info| info.cluster == own);
-        if !was_here || self.document.is_none() || self.is_server(peer) {
+        if !was_here || self.document.is_none() || view!(self).is_server(peer) {
             return BTreeSet::new();
         }
         let without =
@@ -98,7 +99,7 @@ impl Node {
 
     /// Tells servers that are out of the configuration of the shards that do without them by now.
     pub(super) fn tell_released(&mut self) {
-        let out = self.links.all.iter().filter(|(_, link)| !self.is_server(link.peer));
+        let out = self.links.all.iter().filter(|(_, link)| !view!(self).is_server(link.peer));
         let out: Vec<LinkId> = out.map(|(id, _)| *id).collect();
         for link in out {
             self.send_info(link);
@@ -112,7 +113,7 @@ impl Node {
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         Info {
             cluster: self.identity.known_cluster(),
-            seeking: self.is_seeking(),
+            seeking: view!(self).is_seeking(),
             version: document.map(|d| d.version).unwrap_or_default(),
             servers: document.map_or(0, |d| count(d.servers.len())),
             databases: document.map_or(0, |d| count(d.databases_promised())),
@@ -227,7 +228,7 @@ impl Node {
         let heard = self.detector.all().iter();
         Status {
             node: self.id(),
-            name: self.name(),
+            name: view!(self).name(),
             state: self.state,
             group: self.config.group.clone(),
             cluster: self.identity.known_cluster(),

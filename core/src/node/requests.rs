@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::barrier::Barriers;
+use super::context::{context, view};
 use super::document::encode_command;
 use super::{Command, CommandError, Node, Output, Reply, State};
 use crate::configuration::{
@@ -118,7 +119,7 @@ impl Node {
     pub(super) fn on_command(&mut self, id: CommandId, command: Command) {
         if let Command::Measure { timeout } = command {
             // It changes nothing, and is wanted most of all when little else works.
-            self.gather_measures(id, timeout);
+            self.measuring.gather_measures(context!(self), id, timeout);
             return;
         }
         if let Command::Barrier { version, scope, timeout } = command {
@@ -406,7 +407,7 @@ impl Node {
     /// Whether `from` may ask for this: everybody may knock, only servers may change something, and
     /// only what an operator could change, or who leads a shard tells of it; only another cluster's server speaks for that cluster.
     fn may_ask(&self, from: NodeId, what: &Request) -> bool {
-        let is_server = self.is_server(from);
+        let is_server = view!(self).is_server(from);
         match what {
             Request::Join { .. } => true,
             Request::Leave => is_server,

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use rand_core::Rng as _;
 
+use super::context::context;
 use super::copies::HOLD;
 use super::{Node, Output};
 use crate::copies::{
@@ -235,7 +236,7 @@ impl Node {
             if node == me {
                 self.on_stage(me, log, stage, upload);
             } else {
-                self.send_copy_message(log, node, CopyMessage::Stage { stage, upload });
+                context!(self).send_copy_message(log, node, CopyMessage::Stage { stage, upload });
             }
         }
     }
@@ -329,7 +330,7 @@ impl Node {
             if node == me {
                 self.unstage_here(log, stage);
             } else {
-                self.send_copy_message(log, node, CopyMessage::Unstage { stage });
+                context!(self).send_copy_message(log, node, CopyMessage::Unstage { stage });
             }
         }
         self.end_restore(log, Reply::Failed(error));
@@ -384,7 +385,7 @@ impl Node {
         if now.since(staging.held) >= HOLD {
             staging.held = now;
             let donor = machine.donor();
-            self.send_copy_message(log, donor, CopyMessage::Hold { after });
+            context!(self).send_copy_message(log, donor, CopyMessage::Hold { after });
         }
     }
 
@@ -403,7 +404,9 @@ impl Node {
             let (stage, donor) = (*stage, machine.donor());
             let Some(step) = machine.next_step() else { return };
             match step {
-                IncomingStep::Send(message) => self.send_copy_message(log, donor, message),
+                IncomingStep::Send(message) => {
+                    context!(self).send_copy_message(log, donor, message)
+                }
                 IncomingStep::Call(call) => self.out.push_back(Output::Copy { log, call }),
                 IncomingStep::DonorFailed { reason, .. } => {
                     self.staging_ended(log, stage, Some(reason));
@@ -437,7 +440,7 @@ impl Node {
         if leader == self.id() {
             self.on_staged(leader, log, stage, failed);
         } else {
-            self.send_copy_message(log, leader, CopyMessage::Staged { stage, failed });
+            context!(self).send_copy_message(log, leader, CopyMessage::Staged { stage, failed });
         }
     }
 

@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use super::context::context;
 use super::persist::LogBatch;
 use super::{Node, Output, State};
 use crate::ids::LogId;
@@ -32,7 +33,7 @@ impl Node {
             self.run_dropped();
             self.run_copies();
             self.drive_sql();
-            self.drive_measuring();
+            self.measuring.drive_measuring(context!(self));
             self.drive_barriers();
         }
         self.drain_log(calm);

@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::bringing::{Import, is_unbegun};
+use super::context::view;
 use super::dropped::Dropped;
 use super::links::push_packet;
 use super::persist::{LogBatch, Then};
-use super::{Event, Node, Output, State, StopReason};
+use super::{Event, Node, Output, StopReason};
 use crate::configuration::{
     ConfigCommand, Configuration, CopyStatus, ExecutionMode, MAIN, Reach, ServerStatus, ShardRef,
     plan_shard,
@@ -542,7 +543,7 @@ impl Node {
     /// others who are out: they would hand it back.
     pub(super) fn heir(&self, raft: &Raft) -> Option<NodeId> {
         let out = self.is_out();
-        let may_lead = |node: NodeId| !out || self.is_server(node);
+        let may_lead = |node: NodeId| !out || view!(self).is_server(node);
         let stays = |node: NodeId| may_lead(node) && !self.peer_is_leaving(node);
         let heir = raft.best_successor(self.now, stays);
         heir.or_else(|| raft.best_successor(self.now, may_lead).filter(|_| out))
@@ -659,11 +660,6 @@ impl Node {
         if let Some(reason) = forgotten {
             self.stop(reason);
         }
-    }
-
-    /// Whether the copies may be used: this node belongs to its cluster.
-    pub(super) fn takes_requests(&self) -> bool {
-        matches!(self.state, State::Member | State::Returning) && self.document.is_some()
     }
 }
 

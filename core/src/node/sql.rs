@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use rand_core::Rng as _;
 
+use super::context::view;
 use super::shards::TRY_AGAIN;
 use super::shown::Shown;
 use super::verify::Verifications;
@@ -174,7 +175,7 @@ impl Node {
     }
 
     fn shard_named(&self, database: &str, shard: Option<&str>) -> Result<ShardId, ShardError> {
-        let document = self.document.as_ref().filter(|_| self.takes_requests());
+        let document = self.document.as_ref().filter(|_| view!(self).takes_requests());
         let Some(document) = document else {
             let reason = match self.state {
                 State::Member | State::Returning => {
@@ -206,7 +207,7 @@ impl Node {
         (transaction, kind): (Transaction, SqlKind),
         timeout: Duration,
     ) {
-        if !self.is_server(peer) {
+        if !view!(self).is_server(peer) {
             let reply = Reply::Failed(ShardError::NotOwner { owner: None });
             self.tell(Asker::Peer { link, id }, reply);
             return;

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Node;
+use super::context::view;
 use crate::configuration::ShardRef;
 use crate::ids::{LinkId, NodeId, Start};
 use crate::protocol::{Protocol, SqliteVersion};
@@ -50,7 +51,7 @@ impl Node {
             let own =
                 VersionReport { node: self.id(), start: self.identity.start().number, version };
             let others = self.links.sqlite_versions.reports.values().copied();
-            let others = others.filter(|report| self.is_server(report.node));
+            let others = others.filter(|report| view!(self).is_server(report.node));
             let reports = std::iter::once(own).chain(others).take(VERSIONS_MAX).collect();
             self.send_packet(link, &Packet::SqliteVersions(reports));
         }
@@ -59,7 +60,9 @@ impl Node {
     pub(super) fn on_sqlite_versions(&mut self, sender: NodeId, reports: &[VersionReport]) {
         let mut versions = std::mem::take(&mut self.links.sqlite_versions);
         if versions.reports.len() > VERSIONS_MAX {
-            versions.reports.retain(|node, _| self.is_server(*node) || self.links.any(*node));
+            versions
+                .reports
+                .retain(|node, _| view!(self).is_server(*node) || self.links.any(*node));
         }
         let mut changed = false;
         for report in reports.iter().filter(|report| report.node != self.id()) {

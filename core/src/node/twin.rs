@@ -9,6 +9,7 @@
 
 use std::net::SocketAddr;
 
+use super::context::view;
 use super::{Event, Node, Output, State, StopReason};
 use crate::ids::LinkId;
 use crate::marks::sometimes;
@@ -43,7 +44,7 @@ impl Node {
         Hello {
             remembered: acknowledged.map(|_| self.identity.start()),
             acknowledged,
-            ..self.hello()
+            ..view!(self).hello()
         }
     }
 

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Node;
+use super::context::view;
 use crate::configuration::ShardRef;
 use crate::engine::HashScope;
 use crate::ids::{LinkId, LogId, NodeId};
@@ -113,7 +114,7 @@ impl Node {
         timeout: Duration,
     ) {
         let now = self.now;
-        let is_server = self.is_server(peer);
+        let is_server = view!(self).is_server(peer);
         let owed = self.sql.verify.owed.len();
         let held = self.shards.touch(log).filter(|_| is_server && owed < OWED_MAX);
         let Some(shard) = held else {

@@ -10,6 +10,7 @@ mod damaged;
 mod databases;
 mod doubtful;
 mod finding;
+pub(super) mod fixture;
 mod interactive;
 mod leaving;
 mod lifecycle;

@@ -1,0 +1,166 @@
+//! The state that a node lends to its components.
+//!
+//! A component owns its state and never sees the `Node`. It reads shared state through a [`View`]
+//! and emits outputs through a [`Context`]. Any other dependency is an explicit parameter.
+
+use std::collections::VecDeque;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand_chacha::ChaCha8Rng;
+use rand_core::Rng as _;
+
+use super::identity::LocalIdentity;
+use super::links::{Links, push_packet};
+use super::{Counters, NodeConfig, Output, Reply, State};
+use crate::configuration::Configuration;
+use crate::copies::CopyMessage;
+use crate::ids::{CommandId, LinkId, LogId, NodeId};
+use crate::raft::Raft;
+use crate::time::Time;
+use crate::wire::{Hello, Packet};
+
+/// Read-only access to the time, the settings, the links and the cluster configuration.
+#[derive(Clone, Copy)]
+pub(super) struct View<'a> {
+    pub now: Time,
+    pub config: &'a NodeConfig,
+    pub identity: &'a LocalIdentity,
+    pub state: State,
+    pub links: &'a Links,
+    /// The local replica of the configuration log.
+    pub raft: Option<&'a Raft>,
+    /// The applied cluster configuration.
+    pub document: Option<&'a Arc<Configuration>>,
+    /// A configuration relayed by a peer. Read it through [`View::present`].
+    pub told: Option<&'a Arc<Configuration>>,
+}
+
+impl<'a> View<'a> {
+    pub(super) fn id(&self) -> NodeId {
+        self.identity.node
+    }
+
+    /// See [`Node::present`](super::Node::present).
+    pub(super) fn present(&self) -> Option<&'a Arc<Configuration>> {
+        let own = self.document;
+        let newer = |told: &&Arc<Configuration>| {
+            Some(told.cluster) == self.identity.cluster
+                && own.is_none_or(|own| own.version < told.version)
+        };
+        self.told.filter(newer).or(own)
+    }
+
+    /// Whether the configuration lists `node`.
+    pub(super) fn is_server(&self, node: NodeId) -> bool {
+        self.present().is_some_and(|document| document.servers.contains_key(&node))
+    }
+
+    /// Whether the database of this log is gone.
+    pub(super) fn is_dropped(&self, log: LogId) -> bool {
+        self.present().is_some_and(|document| document.is_dropped(log))
+    }
+
+    /// Whether the copies may be used: this node belongs to its cluster.
+    pub(super) fn takes_requests(&self) -> bool {
+        matches!(self.state, State::Member | State::Returning) && self.document.is_some()
+    }
+
+    pub(super) fn is_seeking(&self) -> bool {
+        matches!(self.state, State::Discovering | State::Joining | State::Returning)
+    }
+
+    /// The name it goes by.
+    pub(super) fn name(&self) -> String {
+        let had = || self.identity.name.clone();
+        let made = || format!("node-{}", self.identity.node.short());
+        self.config.name.clone().or_else(had).unwrap_or_else(made)
+    }
+
+    /// What this node says of itself to whomever.
+    pub(super) fn hello(&self) -> Hello {
+        let known = self.identity.starts.len();
+        let raft = self.raft;
+        Hello {
+            name: self.name(),
+            start: self.identity.start(),
+            recent: self.identity.starts[known.saturating_sub(Hello::RECENT_MAX)..].to_vec(),
+            remembered: None,
+            last_index: raft.map(|r| r.last_index()).unwrap_or_default(),
+            term: raft.map(|r| r.term()).unwrap_or_default(),
+            acknowledged: None,
+            addresses: self.config.addresses,
+        }
+    }
+}
+
+/// A [`View`] plus the node's outbox, random number generator and counters.
+pub(super) struct Context<'a> {
+    pub view: View<'a>,
+    pub out: &'a mut VecDeque<Output>,
+    pub rng: &'a mut ChaCha8Rng,
+    pub counters: &'a mut Counters,
+}
+
+impl<'a> Deref for Context<'a> {
+    type Target = View<'a>;
+
+    fn deref(&self) -> &View<'a> {
+        &self.view
+    }
+}
+
+impl Context<'_> {
+    pub(super) fn send_packet(&mut self, link: LinkId, packet: &Packet) {
+        push_packet(self.out, link, packet);
+    }
+
+    pub(super) fn reply(&mut self, id: CommandId, reply: Reply) {
+        self.out.push_back(Output::Reply { id, reply });
+    }
+
+    pub(super) fn send_copy_message(&mut self, log: LogId, to: NodeId, message: CopyMessage) {
+        let (Some(cluster), Some(link)) = (self.identity.cluster, self.links.usable(to)) else {
+            return;
+        };
+        self.send_packet(link, &Packet::Copy { cluster, log, message });
+    }
+
+    /// A duration from zero to `max`.
+    pub(super) fn random(&mut self, max: Duration) -> Duration {
+        let nanos = u64::try_from(max.as_nanos()).unwrap_or(u64::MAX).max(1);
+        Duration::from_nanos(self.rng.next_u64() % nanos)
+    }
+}
+
+/// Borrows a [`View`] from a node. Unlike a method, a macro borrows only the fields that it names,
+/// so a component of the same node can be borrowed mutably in the same call.
+macro_rules! view {
+    ($node:expr) => {
+        &$crate::node::context::View {
+            now: $node.now,
+            config: &$node.config,
+            identity: &$node.identity,
+            state: $node.state,
+            links: &$node.links,
+            raft: $node.raft.as_ref(),
+            document: $node.document.as_ref(),
+            told: $node.told.as_ref(),
+        }
+    };
+}
+
+/// Borrows a [`Context`] from a node, like [`view!`].
+macro_rules! context {
+    ($node:expr) => {
+        &mut $crate::node::context::Context {
+            view: *$crate::node::context::view!($node),
+            out: &mut $node.out,
+            rng: &mut $node.rng,
+            counters: &mut $node.counters,
+        }
+    };
+}
+
+pub(super) use {context, view};

@@ -1,0 +1,61 @@
+//! The shared state that a component needs, for testing it without a `Node`.
+
+use std::collections::VecDeque;
+
+use rand_chacha::ChaCha8Rng;
+use rand_core::SeedableRng as _;
+
+use crate::ids::NodeId;
+use crate::node::context::{Context, View};
+use crate::node::identity::LocalIdentity;
+use crate::node::links::Links;
+use crate::node::{Counters, NodeConfig, Output, State};
+use crate::storage::Identity;
+use crate::time::Time;
+
+/// A started node with id 1 that has no links and no cluster.
+pub(in crate::node) struct Fixture {
+    pub now: Time,
+    pub config: NodeConfig,
+    identity: LocalIdentity,
+    links: Links,
+    out: VecDeque<Output>,
+    rng: ChaCha8Rng,
+    counters: Counters,
+}
+
+impl Fixture {
+    pub(in crate::node) fn new() -> Self {
+        let config = NodeConfig::loopback("demo", 2434);
+        let mut identity = LocalIdentity::new(Identity::new(NodeId(1)), &config, 0);
+        identity.mark_start_durable();
+        Self {
+            now: Time::ZERO,
+            config,
+            identity,
+            links: Links::default(),
+            out: VecDeque::new(),
+            rng: ChaCha8Rng::from_seed([0; 32]),
+            counters: Counters::default(),
+        }
+    }
+
+    pub(in crate::node) fn context(&mut self) -> Context<'_> {
+        let view = View {
+            now: self.now,
+            config: &self.config,
+            identity: &self.identity,
+            state: State::Discovering,
+            links: &self.links,
+            raft: None,
+            document: None,
+            told: None,
+        };
+        Context { view, out: &mut self.out, rng: &mut self.rng, counters: &mut self.counters }
+    }
+
+    /// Removes and returns the outputs emitted so far.
+    pub(in crate::node) fn outputs(&mut self) -> Vec<Output> {
+        self.out.drain(..).collect()
+    }
+}
