@@ -427,10 +427,18 @@ impl Node {
             Packet::SqlReply { id, reply } => self.on_sql_reply(link, id, reply),
             Packet::Verify { log, mark, timeout_ms } => {
                 let timeout = Duration::from_millis(timeout_ms.into());
-                self.on_verify((link, peer), log, mark, timeout);
+                self.sql.verify.on_verify(
+                    context!(self),
+                    &mut self.shards,
+                    (link, peer),
+                    log,
+                    mark,
+                    timeout,
+                );
             }
             Packet::Verified { log, mark, hashed } => {
-                self.on_verified((link, peer), log, mark, hashed);
+                let done = self.sql.verify.on_verified((link, peer), log, mark, hashed);
+                self.complete(done);
             }
             Packet::Barrier { id, version, scope } => self.on_barrier(link, id, version, &scope),
             Packet::BarrierReached { id } => {

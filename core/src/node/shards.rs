@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::bringing::{Import, is_unbegun};
-use super::context::view;
+use super::context::{context, view};
 use super::dropped::Dropped;
 use super::links::push_packet;
 use super::persist::{LogBatch, Then};
@@ -649,7 +649,8 @@ impl Node {
                 self.unstage_here(log, stage);
             }
             for (mark, hashed) in hashes {
-                self.on_own_hash(log, mark, hashed);
+                let done = self.sql.verify.on_own_hash(context!(self), log, mark, hashed);
+                self.complete(done);
             }
         }
         if let Some(cluster) = cluster {

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use rand_core::Rng as _;
 
-use super::context::view;
+use super::context::{context, view};
 use super::shards::TRY_AGAIN;
 use super::shown::Shown;
-use super::verify::Verifications;
+use super::verify::{Completion, Verifications};
 use super::{Node, Output, SqlRequest, State};
 use crate::configuration::{MAIN, ShardRef};
 use crate::engine::{Position, SqlLimits, Transaction};
@@ -301,7 +301,17 @@ impl Node {
                     let read = Read { id, transaction, consistency, snapshot: None, deadline };
                     shard.read(now, read);
                 }
-                SqlKind::Compare => self.compare_copies(id, log, deadline),
+                SqlKind::Compare => {
+                    if let Err(error) = self.sql.verify.compare_copies(
+                        context!(self),
+                        &mut self.shards,
+                        id,
+                        log,
+                        deadline,
+                    ) {
+                        self.on_shard_reply(id, Reply::Failed(error));
+                    }
+                }
                 SqlKind::Restore(upload) => self.restore(id, log, upload, deadline),
             }
             return;
@@ -444,6 +454,13 @@ impl Node {
         }
     }
 
+    /// Handles the results of comparisons and restores.
+    pub(super) fn complete(&mut self, done: impl IntoIterator<Item = Completion>) {
+        for (id, reply) in done {
+            self.on_shard_reply(id, reply);
+        }
+    }
+
     /// A peer has answered.
     pub(super) fn on_sql_reply(&mut self, link: LinkId, id: u64, reply: Reply) {
         let id = RequestId(id);
@@ -546,7 +563,8 @@ impl Node {
     /// Tries those whose time has come, and gives up those whose time is up.
     pub(super) fn drive_sql(&mut self) {
         let now = self.now;
-        self.drive_verify();
+        let done = self.sql.verify.drive_verify(view!(self), &self.shards);
+        self.complete(done);
         while let Some((at, id)) = self.sql.waiting.first().copied().filter(|(at, _)| *at <= now) {
             self.sql.waiting.remove(&(at, id));
             let Some(pending) = self.sql.pending.get(&id) else { continue };
@@ -668,7 +686,8 @@ impl Node {
 
     /// What was on its way over a link that is gone: a write may have been done.
     pub(super) fn sql_link_down(&mut self, link: LinkId) {
-        self.verify_link_down(link);
+        let done = self.sql.verify.verify_link_down(link);
+        self.complete(done);
         let lost: Vec<(RequestId, SqlKind)> = self
             .sql
             .pending

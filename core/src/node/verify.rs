@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::Node;
-use super::context::view;
+use super::context::{Context, View};
+use super::shards::Shards;
 use crate::configuration::ShardRef;
 use crate::engine::HashScope;
 use crate::ids::{LinkId, LogId, NodeId};
@@ -26,6 +26,9 @@ struct Running {
     told: BTreeMap<NodeId, Hashed>,
 }
 
+/// The result of a request, to be passed back to the SQL router.
+pub(super) type Completion = (RequestId, Reply);
+
 /// Comparisons of this node, and hashes that it owes to others.
 #[derive(Default, Debug)]
 pub(super) struct Verifications {
@@ -41,6 +44,168 @@ impl Verifications {
         }
         self.running.values().map(|running| running.until).min()
     }
+
+    /// Compares the copies of a shard whose log this node leads; answered by its deadline.
+    pub(super) fn compare_copies(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut Shards,
+        id: RequestId,
+        log: LogId,
+        until: Time,
+    ) -> Result<(), ShardError> {
+        let (now, me) = (cx.now, cx.id());
+        let nodes: BTreeSet<NodeId> = match cx.document.and_then(|d| d.shard_of(log)) {
+            Some(shard) => shard.shard.copies.keys().copied().collect(),
+            None => BTreeSet::new(),
+        };
+        // Only who leads in a term may name marks by it.
+        if !shards.all.get(&log).is_some_and(|held| held.log().is_settled_leader()) {
+            return Err(ShardError::NotOwner { owner: None });
+        }
+        let under_way = self.running.keys().any(|(of, _)| *of == log);
+        self.last += 1;
+        let number = self.last;
+        let shard = shards.touch(log).filter(|_| !under_way).ok_or(ShardError::Busy)?;
+        let mark = Mark { term: shard.log().term(), number };
+        // Nobody is asked to wait for a mark that was not put. It leaves this node when all that
+        // happened at this time is sent, behind the packets below: who gets it expects it.
+        shard.put_mark(now, mark)?;
+        let mut running = Running { id, until, waiting: BTreeMap::new(), told: BTreeMap::new() };
+        let left = until.since(now);
+        // So that what a copy has to say is here in time.
+        let left = left.saturating_sub(left / 16);
+        if nodes.contains(&me) {
+            shard.expect_mark(now, mark, now + left);
+            running.waiting.insert(me, None);
+        }
+        let timeout_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
+        for node in nodes.into_iter().filter(|node| *node != me) {
+            match cx.links.usable(node) {
+                Some(link) => {
+                    cx.send_packet(link, &Packet::Verify { log, mark, timeout_ms });
+                    running.waiting.insert(node, Some(link));
+                }
+                None => {
+                    running.told.insert(node, Err(NoHash::OutOfReach));
+                }
+            }
+        }
+        self.running.insert((log, mark), running);
+        Ok(())
+    }
+
+    /// Another node compares copies, and asks what this node's is at a mark.
+    pub(super) fn on_verify(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut Shards,
+        (link, peer): (LinkId, NodeId),
+        log: LogId,
+        mark: Mark,
+        timeout: Duration,
+    ) {
+        let now = cx.now;
+        let is_server = cx.is_server(peer);
+        let owed = self.owed.len();
+        let held = shards.touch(log).filter(|_| is_server && owed < OWED_MAX);
+        let Some(shard) = held else {
+            cx.send_packet(link, &Packet::Verified { log, mark, hashed: Err(NoHash::NotNow) });
+            return;
+        };
+        shard.expect_mark(now, mark, now + timeout);
+        self.owed.insert((log, mark), (link, now + timeout * 2));
+    }
+
+    /// This node's own copy has come to a mark, or will not.
+    pub(super) fn on_own_hash(
+        &mut self,
+        cx: &mut Context<'_>,
+        log: LogId,
+        mark: Mark,
+        hashed: Hashed,
+    ) -> Option<Completion> {
+        if let Some((link, _)) = self.owed.remove(&(log, mark)) {
+            if cx.links.all.contains_key(&link) {
+                cx.send_packet(link, &Packet::Verified { log, mark, hashed });
+            }
+            return None;
+        }
+        self.on_hash(cx.id(), None, (log, mark), hashed)
+    }
+
+    /// A peer says what its copy is at a mark.
+    pub(super) fn on_verified(
+        &mut self,
+        (link, peer): (LinkId, NodeId),
+        log: LogId,
+        mark: Mark,
+        hashed: Hashed,
+    ) -> Option<Completion> {
+        self.on_hash(peer, Some(link), (log, mark), hashed)
+    }
+
+    fn on_hash(
+        &mut self,
+        node: NodeId,
+        over: Option<LinkId>,
+        of: (LogId, Mark),
+        hashed: Hashed,
+    ) -> Option<Completion> {
+        let running = self.running.get_mut(&of)?;
+        if running.waiting.get(&node) == Some(&over) {
+            running.waiting.remove(&node);
+            running.told.insert(node, hashed);
+        }
+        if running.waiting.is_empty() { self.tell_comparison(of) } else { None }
+    }
+
+    /// Those that were asked over a link that is gone do not answer any more.
+    pub(super) fn verify_link_down(&mut self, link: LinkId) -> Vec<Completion> {
+        self.owed.retain(|_, (of, _)| *of != link);
+        let mut lost = Vec::new();
+        for (of, running) in &self.running {
+            let waiting = running.waiting.iter().filter(|(_, over)| **over == Some(link));
+            lost.extend(waiting.map(|(node, over)| (*node, *over, *of)));
+        }
+        let fail = |(node, over, of)| self.on_hash(node, over, of, Err(NoHash::OutOfReach));
+        lost.into_iter().filter_map(fail).collect()
+    }
+
+    /// Tells of comparisons whose time is up, and ends those whose mark may have been lost: whoever
+    /// asked finds the next owner.
+    pub(super) fn drive_verify(&mut self, cx: &View<'_>, shards: &Shards) -> Vec<Completion> {
+        if self.running.is_empty() && self.owed.is_empty() {
+            return Vec::new();
+        }
+        let now = cx.now;
+        self.owed.retain(|_, (_, until)| now < *until);
+        let running = self.running.iter();
+        let late: Vec<(LogId, Mark)> =
+            running.filter(|(_, running)| now >= running.until).map(|(of, _)| *of).collect();
+        let mut done: Vec<_> = late.into_iter().filter_map(|of| self.tell_comparison(of)).collect();
+        let leads = |(log, mark): &(LogId, Mark)| {
+            let log = shards.all.get(log).map(|shard| shard.log());
+            log.is_some_and(|raft| raft.is_leader() && raft.term() == mark.term)
+        };
+        let running = self.running.keys().copied();
+        let lost: Vec<(LogId, Mark)> = running.filter(|of| !leads(of)).collect();
+        for of in lost {
+            let Some(Running { id, .. }) = self.running.remove(&of) else { continue };
+            let me = cx.id();
+            let leader = shards.all.get(&of.0).and_then(|shard| shard.log().leader());
+            let owner = leader.filter(|leader| *leader != me);
+            done.push((id, Reply::Failed(ShardError::NotOwner { owner })));
+        }
+        done
+    }
+
+    fn tell_comparison(&mut self, of: (LogId, Mark)) -> Option<Completion> {
+        let Running { id, waiting, mut told, .. } = self.running.remove(&of)?;
+        told.extend(waiting.into_keys().map(|node| (node, Err(NoHash::TooLate))));
+        let copies = told.into_iter().map(|(node, hashed)| CopyHash { node, hashed }).collect();
+        Some((id, Reply::Compared { copies }))
+    }
 }
 
 /// The widest scope that every copy of `shard` supports, so that equal copies have equal hashes
@@ -55,156 +220,28 @@ pub(super) fn hash_scope(shard: ShardRef<'_>) -> HashScope {
     }
 }
 
-impl Node {
-    /// Compares the copies of a shard whose log this node leads; answered by its deadline.
-    pub(super) fn compare_copies(&mut self, id: RequestId, log: LogId, until: Time) {
-        let (now, me) = (self.now, self.id());
-        let nodes: BTreeSet<NodeId> = match self.document.as_ref().and_then(|d| d.shard_of(log)) {
-            Some(shard) => shard.shard.copies.keys().copied().collect(),
-            None => BTreeSet::new(),
-        };
-        // Only who leads in a term may name marks by it.
-        if !self.shards.all.get(&log).is_some_and(|held| held.log().is_settled_leader()) {
-            self.on_shard_reply(id, Reply::Failed(ShardError::NotOwner { owner: None }));
-            return;
-        }
-        let under_way = self.sql.verify.running.keys().any(|(of, _)| *of == log);
-        self.sql.verify.last += 1;
-        let number = self.sql.verify.last;
-        let Some(shard) = self.shards.touch(log).filter(|_| !under_way) else {
-            self.on_shard_reply(id, Reply::Failed(ShardError::Busy));
-            return;
-        };
-        let mark = Mark { term: shard.log().term(), number };
-        // Nobody is asked to wait for a mark that was not put. It leaves this node when all that
-        // happened at this time is sent, behind the packets below: who gets it expects it.
-        if let Err(error) = shard.put_mark(now, mark) {
-            self.on_shard_reply(id, Reply::Failed(error));
-            return;
-        }
-        let mut running = Running { id, until, waiting: BTreeMap::new(), told: BTreeMap::new() };
-        let left = until.since(now);
-        // So that what a copy has to say is here in time.
-        let left = left.saturating_sub(left / 16);
-        if nodes.contains(&me) {
-            shard.expect_mark(now, mark, now + left);
-            running.waiting.insert(me, None);
-        }
-        let timeout_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
-        for node in nodes.into_iter().filter(|node| *node != me) {
-            match self.links.usable(node) {
-                Some(link) => {
-                    self.send_packet(link, &Packet::Verify { log, mark, timeout_ms });
-                    running.waiting.insert(node, Some(link));
-                }
-                None => {
-                    running.told.insert(node, Err(NoHash::OutOfReach));
-                }
-            }
-        }
-        self.sql.verify.running.insert((log, mark), running);
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::Term;
 
-    /// Another node compares copies, and asks what this node's is at a mark.
-    pub(super) fn on_verify(
-        &mut self,
-        (link, peer): (LinkId, NodeId),
-        log: LogId,
-        mark: Mark,
-        timeout: Duration,
-    ) {
-        let now = self.now;
-        let is_server = view!(self).is_server(peer);
-        let owed = self.sql.verify.owed.len();
-        let held = self.shards.touch(log).filter(|_| is_server && owed < OWED_MAX);
-        let Some(shard) = held else {
-            self.send_packet(link, &Packet::Verified { log, mark, hashed: Err(NoHash::NotNow) });
-            return;
-        };
-        shard.expect_mark(now, mark, now + timeout);
-        self.sql.verify.owed.insert((log, mark), (link, now + timeout * 2));
-    }
+    #[test]
+    fn a_comparison_completes_when_every_copy_has_answered_or_disconnected() {
+        let (log, mark) = (LogId(1), Mark { term: Term(1), number: 1 });
+        let waiting = BTreeMap::from([2, 3].map(|n| (NodeId(n.into()), Some(LinkId(n)))));
+        let running = Running { id: RequestId(7), until: Time(1), waiting, told: BTreeMap::new() };
+        let mut verify = Verifications::default();
+        verify.running.insert((log, mark), running);
 
-    /// This node's own copy has come to a mark, or will not.
-    pub(super) fn on_own_hash(&mut self, log: LogId, mark: Mark, hashed: Hashed) {
-        if let Some((link, _)) = self.sql.verify.owed.remove(&(log, mark)) {
-            if self.links.all.contains_key(&link) {
-                self.send_packet(link, &Packet::Verified { log, mark, hashed });
-            }
-            return;
-        }
-        let me = self.id();
-        self.on_hash(me, None, (log, mark), hashed);
-    }
-
-    /// A peer says what its copy is at a mark.
-    pub(super) fn on_verified(
-        &mut self,
-        (link, peer): (LinkId, NodeId),
-        log: LogId,
-        mark: Mark,
-        hashed: Hashed,
-    ) {
-        self.on_hash(peer, Some(link), (log, mark), hashed);
-    }
-
-    fn on_hash(&mut self, node: NodeId, over: Option<LinkId>, of: (LogId, Mark), hashed: Hashed) {
-        let Some(running) = self.sql.verify.running.get_mut(&of) else { return };
-        if running.waiting.get(&node) == Some(&over) {
-            running.waiting.remove(&node);
-            running.told.insert(node, hashed);
-        }
-        if running.waiting.is_empty() {
-            self.tell_comparison(of);
-        }
-    }
-
-    /// Those that were asked over a link that is gone do not answer any more.
-    pub(super) fn verify_link_down(&mut self, link: LinkId) {
-        self.sql.verify.owed.retain(|_, (of, _)| *of != link);
-        let mut lost = Vec::new();
-        for (of, running) in &self.sql.verify.running {
-            let waiting = running.waiting.iter().filter(|(_, over)| **over == Some(link));
-            lost.extend(waiting.map(|(node, over)| (*node, *over, *of)));
-        }
-        for (node, over, of) in lost {
-            self.on_hash(node, over, of, Err(NoHash::OutOfReach));
-        }
-    }
-
-    /// Tells of comparisons whose time is up, and ends those whose mark may have been lost: whoever
-    /// asked finds the next owner.
-    pub(super) fn drive_verify(&mut self) {
-        let Verifications { running, owed, .. } = &self.sql.verify;
-        if running.is_empty() && owed.is_empty() {
-            return;
-        }
-        let now = self.now;
-        self.sql.verify.owed.retain(|_, (_, until)| now < *until);
-        let running = self.sql.verify.running.iter();
-        let late: Vec<(LogId, Mark)> =
-            running.filter(|(_, running)| now >= running.until).map(|(of, _)| *of).collect();
-        late.into_iter().for_each(|of| self.tell_comparison(of));
-        let leads = |(log, mark): &(LogId, Mark)| {
-            let log = self.shards.all.get(log).map(|shard| shard.log());
-            log.is_some_and(|raft| raft.is_leader() && raft.term() == mark.term)
-        };
-        let running = self.sql.verify.running.keys().copied();
-        let lost: Vec<(LogId, Mark)> = running.filter(|of| !leads(of)).collect();
-        for of in lost {
-            let Some(Running { id, .. }) = self.sql.verify.running.remove(&of) else { continue };
-            let me = self.id();
-            let leader = self.shards.all.get(&of.0).and_then(|shard| shard.log().leader());
-            let owner = leader.filter(|leader| *leader != me);
-            self.on_shard_reply(id, Reply::Failed(ShardError::NotOwner { owner }));
-        }
-    }
-
-    fn tell_comparison(&mut self, of: (LogId, Mark)) {
-        let Some(running) = self.sql.verify.running.remove(&of) else { return };
-        let Running { id, waiting, mut told, .. } = running;
-        told.extend(waiting.into_keys().map(|node| (node, Err(NoHash::TooLate))));
-        let copies = told.into_iter().map(|(node, hashed)| CopyHash { node, hashed }).collect();
-        self.on_shard_reply(id, Reply::Compared { copies });
+        let refusal = Err(NoHash::NotNow);
+        assert_eq!(verify.on_verified((LinkId(2), NodeId(2)), log, mark, refusal), None);
+        let copies = vec![
+            CopyHash { node: NodeId(2), hashed: Err(NoHash::NotNow) },
+            CopyHash { node: NodeId(3), hashed: Err(NoHash::OutOfReach) },
+        ];
+        assert_eq!(
+            verify.verify_link_down(LinkId(3)),
+            [(RequestId(7), Reply::Compared { copies })]
+        );
     }
 }
