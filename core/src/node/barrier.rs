@@ -186,7 +186,12 @@ impl Node {
         for (node, status) in copies.iter().filter(|(node, _)| self.is_responsive(**node)) {
             let deployed = shard.database.settings.auto_deploy
                 || own.is_some_and(|own| own.log().membership().contains(*node));
-            match (status, self.report_of(log, *node).map(|report| report.state)) {
+            match (
+                status,
+                self.copies
+                    .report_of(view!(self), &self.shards, log, *node)
+                    .map(|report| report.state),
+            ) {
                 // A full transfer may take hours, during which the other copies serve.
                 (CopyStatus::Online, _) | (_, Some(CopyState::Receiving(_))) => served = true,
                 (CopyStatus::Offline | CopyStatus::Backup, _) => {}

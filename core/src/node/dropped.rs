@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use super::context::context;
 use super::{Node, Output};
 use crate::copies::CopyCall;
 use crate::engine::Fault;
@@ -43,7 +44,8 @@ impl Node {
     /// The database of a log was dropped, or will never be: all that this node has of it goes.
     pub(super) fn drop_log(&mut self, log: LogId) {
         let name = self.shards.name_of(log);
-        self.drop_copies(log);
+        self.copies.drop_copies(context!(self), &mut self.shards, log);
+        self.restores.forget(log);
         self.shards.names.remove(&log);
         let known = self.raft.as_ref().map(|raft| raft.applied()).unwrap_or_default();
         self.shards.dropped.insert(log, Dropped { known, name, files: Putting::Early });
@@ -68,7 +70,7 @@ impl Node {
         let again = self.now + PUT_AWAY_AGAIN;
         if let Some(live) = live {
             if result.is_err() {
-                self.tidy_again(log, live, again);
+                self.copies.receiver.tidy_again(log, live, again);
             }
             return;
         }

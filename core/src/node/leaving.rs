@@ -179,7 +179,7 @@ impl Node {
                 && (self.is_needed(*log, raft) || self.is_last_source(*log))
         });
         let followed = |log, raft: &Raft| {
-            raft.leader().is_some_and(|leader| leader != me) || self.gives_copy(log)
+            raft.leader().is_some_and(|leader| leader != me) || self.copies.exports.gives_copy(log)
         };
         let followed: Vec<bool> = needing.map(|(log, raft)| followed(log, raft)).collect();
         if followed.is_empty() || followed.contains(&true) {

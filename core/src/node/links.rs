@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
-use super::context::view;
+use super::context::{context, view};
 use super::persist::Then;
 use super::sqlite_versions::SqliteVersions;
 use super::{Event, Node, Output, StopReason};
@@ -200,7 +200,8 @@ impl Node {
                 raft.link_lost(now, gone.peer);
             }
             self.each_shard(|shard, now| shard.link_lost(now, gone.peer));
-            self.copies_lost_link(gone.peer);
+            self.copies.receiver.copies_lost_link(context!(self), &self.shards, gone.peer);
+            self.staging_lost_link(gone.peer);
         }
     }
 
@@ -397,7 +398,7 @@ impl Node {
             raft.link_open(now, peer);
         }
         self.each_shard(|shard, now| shard.link_open(now, peer));
-        self.tell_peer_of_copies(peer);
+        self.copies.tell_peer_of_copies(context!(self), &self.shards, peer);
     }
 
     /// Two nodes may dial each other at once. Of several usable links the smaller id keeps the

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::Node;
 use crate::ids::{Generation, LogId};
 use crate::time::Time;
 
@@ -91,52 +90,14 @@ impl Orders {
     }
 
     /// Why it lapses, if it does.
-    fn lapses(&self, log: LogId, now: Time) -> Option<String> {
+    pub(super) fn lapses(&self, log: LogId, now: Time) -> Option<String> {
         let order = self.standing.get(&log).filter(|order| order.lapses <= now)?;
         let none = "no other server holds as much as this copy".to_owned();
         Some(order.refused.clone().unwrap_or(none) + ": the order lapses")
     }
 
-    fn of(&self, log: LogId) -> Option<CopyOrder> {
+    pub(super) fn of(&self, log: LogId) -> Option<CopyOrder> {
         let failed = || self.failed.get(&log).cloned().map(CopyOrder::Failed);
         if self.stands(log) { Some(CopyOrder::Stands) } else { failed() }
-    }
-}
-
-impl Node {
-    /// An order for a copy that nobody serves lapses. The time in which this node can take none is not
-    /// counted, nor that in which one comes.
-    pub(super) fn look_at_order(&mut self, log: LogId) {
-        let now = self.now;
-        if !self.copies.orders.stands(log) {
-            return;
-        }
-        match self.copies.comes(log) {
-            Some(true) => self.copies.orders.renew(log, now),
-            Some(false) => {}
-            None if self.copies.has_to_wait(log) => self.copies.orders.renew(log, now),
-            None => {
-                if let Some(reason) = self.copies.orders.lapses(log, now) {
-                    self.order_failed(log, &reason);
-                    self.tell_copy_failed(log, None, reason);
-                }
-            }
-        }
-    }
-
-    /// What came of the copy is of no use any more.
-    pub(super) fn order_failed(&mut self, log: LogId, reason: &str) {
-        if self.copies.orders.fail(log, reason) {
-            self.copies.put_in_order_again(log);
-        }
-    }
-
-    /// What this node says of its own copies to those who ask it.
-    pub(super) fn own_copies(&self) -> BTreeMap<LogId, OwnCopy> {
-        let own = self.shards.all.iter().map(|(log, held)| {
-            let order = self.copies.orders.of(*log);
-            (*log, OwnCopy { generation: held.generation(), order })
-        });
-        own.collect()
     }
 }

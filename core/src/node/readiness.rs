@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use serde::Deserialize;
 use thiserror::Error;
 
+use super::context::view;
 use super::{NoQuorum, Node, State};
 use crate::configuration::{Configuration, CopyStatus, Rejection, Server, ServerStatus, ShardRef};
 use crate::copies::CopyState;
@@ -129,7 +130,10 @@ impl Node {
     /// Whether the copy on `node` is `ONLINE` and is not known to have failed.
     fn has_usable_copy(&self, shard: ShardRef<'_>, node: NodeId) -> bool {
         shard.shard.copies.get(&node) == Some(&CopyStatus::Online)
-            && self.report_of(shard.shard.log, node).is_none_or(|r| r.state == CopyState::Whole)
+            && self
+                .copies
+                .report_of(view!(self), &self.shards, shard.shard.log, node)
+                .is_none_or(|r| r.state == CopyState::Whole)
     }
 
     /// Whether the local copy is behind, and the shard is healthy enough for it to catch up.

@@ -259,8 +259,8 @@ impl Node {
             start: self.identity.started().then_some(self.identity.start()),
             last_index: raft.map(|r| r.last_index().0).unwrap_or_default(),
             commit: raft.map(|r| r.commit().0).unwrap_or_default(),
-            copies: self.known_copies(|_| true),
-            own_copies: self.own_copies(),
+            copies: self.copies.known_copies(view!(self), &self.shards, |_| true),
+            own_copies: self.copies.receiver.own_copies(&self.shards),
             stuck: self.stuck_shards(),
             counters: super::Counters {
                 campaigns: raft.map(|r| r.campaigns()).unwrap_or_default(),

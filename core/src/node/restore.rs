@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rand_core::Rng as _;
 
-use super::context::context;
+use super::context::{context, view};
 use super::copies::HOLD;
 use super::{Node, Output};
 use crate::copies::{
@@ -303,7 +303,7 @@ impl Node {
     fn have_come_to(&self, log: LogId, index: Index) -> bool {
         let Some(held) = self.shards.all.get(&log) else { return false };
         let come = |node: &NodeId| {
-            let report = self.report_of(log, *node);
+            let report = self.copies.report_of(view!(self), &self.shards, log, *node);
             report.is_some_and(|r| r.applied >= index && r.state == CopyState::Whole)
         };
         // Whoever votes has been added or taken out since, perhaps: the promise is that of the entry.
@@ -488,7 +488,7 @@ impl Node {
     /// The copy has come to the entry that names a staged file.
     pub(super) fn place_staged(&mut self, log: LogId, placing: Placing) {
         // A full copy on its way would go to the same place.
-        self.stop_transfer(log);
+        self.copies.receiver.stop_transfer(context!(self), &mut self.shards, log);
         let Placing { stage, at, generation } = placing;
         let notes = self.shard_name(log).iter().map(Name::note).collect();
         let call = CopyCall::Place { stage, at, notes, generation };

@@ -99,6 +99,11 @@ impl Shards {
         }
         self.timers.insert((at, log));
     }
+
+    pub(super) fn votes_in(&self, log: LogId, node: NodeId) -> bool {
+        let held = self.all.get(&log);
+        held.is_some_and(|held| held.log().membership().is_voter(node))
+    }
 }
 
 /// Logs, each once, in their order. It is filled and emptied with every input, mostly by a single
@@ -221,7 +226,7 @@ impl Node {
             (None, Some(first)) => self.begin_shard(log, first),
             (None, None) => {
                 self.open_shard(log, RecoveredLog::default());
-                self.await_copy(log);
+                self.copies.receiver.await_copy(self.now, &mut self.shards, log);
             }
         }
     }
@@ -315,7 +320,10 @@ impl Node {
         if node == self.id() {
             return self.shards.all.get(&log).is_some_and(|held| held.applies_long(self.now));
         }
-        self.copies.report(log, node).is_some_and(|report| report.state == CopyState::Opening)
+        self.copies
+            .reports
+            .report(log, node)
+            .is_some_and(|report| report.state == CopyState::Opening)
     }
 
     /// The static owner of a shard, if that is not this node.
@@ -467,10 +475,15 @@ impl Node {
             let caught_up = held.log().is_caught_up(now, *node);
             let all =
                 held.log().holds_all(now, *node) || faults::active(Fault::OnlineBeforeCaughtUp);
-            let whole = caught_up && self.holds_goal(log, *node);
+            let (copy, committed) = ((log, *node), (held.log().term(), held.log().commit()));
+            let report = self.copies.report_of(view!(self), &self.shards, log, *node);
+            let whole =
+                caught_up && self.copies.rounds.holds_goal(self.now, copy, committed, report);
             let whole = whole || faults::active(Fault::OnlineBeforeCaughtUp);
-            self.set_goal(log, *node, *status);
-            if let Some(worse) = self.worse_status(log, *node, *status) {
+            self.copies.rounds.set_goal(self.now, copy, committed, *status);
+            if let Some(worse) =
+                self.copies.worse_status(view!(self), &self.shards, log, *node, *status)
+            {
                 wanted.push((*node, worse));
                 continue;
             }

@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::Node;
+use super::context::view;
 use crate::copies::{CopyReport, CopyState};
 use crate::engine::Fault;
 use crate::ids::{Generation, Index, LogId, NodeId};
@@ -82,13 +83,19 @@ impl Node {
         let suspect = match self.shard(log).filter(|own| own.broken().is_some() || own.is_online())
         {
             Some(own) => own.broken().is_some(),
-            None => self.copies.reports_for(log).any(|report| entry_failure(report).is_some()),
+            None => self
+                .copies
+                .reports
+                .reports_for(log)
+                .any(|(_, report)| entry_failure(report).is_some()),
         };
         let shard = self.document.as_ref().filter(|_| suspect)?.shard_of(log)?;
         let me = self.id();
         let (reachable, unreachable): (Vec<NodeId>, Vec<NodeId>) = (shard.shard.copies.keys())
             .partition(|node| **node == me || self.links.usable(**node).is_some());
-        let reports = reachable.into_iter().map(|node| Some((node, self.report_of(log, node)?)));
+        let reports = reachable
+            .into_iter()
+            .map(|node| Some((node, self.copies.report_of(view!(self), &self.shards, log, node)?)));
         let reports: Vec<(NodeId, CopyReport)> = reports.collect::<Option<_>>()?;
         let (node, applied, reason) = reports
             .iter()

@@ -1,0 +1,274 @@
+//! The donor side of snapshot transfers: serves local copies and uploaded files to peers.
+
+use std::collections::BTreeMap;
+
+use super::HOLD;
+use crate::copies::{ChunkHash, CopyAnswer, CopyMessage, CopyRefusal, Outgoing, OutgoingStep};
+use crate::engine::Fault;
+use crate::ids::{Index, LogId, NodeId};
+use crate::node::Output;
+use crate::node::context::Context;
+use crate::node::shards::Shards;
+use crate::raft::Snapshot;
+use crate::time::Time;
+
+/// Snapshots of this node's copies at one time.
+const OUTGOING_MAX: usize = 4;
+
+/// The files that peers are fetching from this node.
+#[derive(Default, Debug)]
+pub(in crate::node) struct Exports {
+    outgoing: BTreeMap<u64, (LogId, Outgoing)>,
+    exports: u64,
+}
+
+impl Exports {
+    pub(super) fn next(&self) -> Option<Time> {
+        self.outgoing.values().map(|(_, machine)| machine.next()).min()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.outgoing.is_empty()
+    }
+
+    /// A peer no longer needs a transfer.
+    pub(super) fn on_end(&mut self, user: (NodeId, u64)) {
+        for (_, machine) in self.outgoing.values_mut() {
+            if machine.serves(user) {
+                machine.end(user);
+            }
+        }
+    }
+
+    /// Advances every export.
+    pub(super) fn run_exports(&mut self, cx: &mut Context<'_>, shards: &mut Shards) {
+        let now = cx.now;
+        let exports: Vec<u64> = self.outgoing.keys().copied().collect();
+        for export in exports {
+            if let Some((_, machine)) = self.outgoing.get_mut(&export) {
+                machine.tick(now);
+            }
+            self.drain_outgoing(cx, shards, export);
+        }
+    }
+
+    pub(super) fn on_ask(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut Shards,
+        log: LogId,
+        user: (NodeId, u64),
+        at_least: Index,
+    ) {
+        let now = cx.now;
+        let held = shards.all.get(&log);
+        let Some((held, position)) = held.and_then(|h| Some((h, h.serves_copies_of()?))) else {
+            refuse_copy(cx, log, user, CopyRefusal::NoCopy);
+            return;
+        };
+        let live = held.generation();
+        let Some(live) = live.filter(|_| position >= at_least) else {
+            let refusal = CopyRefusal::Behind { held: position, needed: at_least };
+            refuse_copy(cx, log, user, refusal);
+            if let Some(held) = shards.touch(log) {
+                held.bring_copies_to(now, at_least);
+            }
+            return;
+        };
+        let suits = |of: LogId, machine: &Outgoing| of == log && machine.suits(at_least);
+        let of_copy = |export, chunk| Outgoing::new(export, (live, position), chunk, now);
+        self.give(cx, log, user, suits, of_copy);
+    }
+
+    /// Somebody wants a file that was handed to this node.
+    pub(super) fn on_ask_upload(
+        &mut self,
+        cx: &mut Context<'_>,
+        log: LogId,
+        user: (NodeId, u64),
+        upload: u64,
+    ) {
+        let now = cx.now;
+        let suits = |_, machine: &Outgoing| machine.gives(upload);
+        let of_upload = |export, chunk| Outgoing::of_upload(export, upload, chunk, now);
+        self.give(cx, log, user, suits, of_upload);
+    }
+
+    /// Lets somebody have what another has asked for already, or else something new.
+    fn give(
+        &mut self,
+        cx: &mut Context<'_>,
+        log: LogId,
+        user: (NodeId, u64),
+        suits: impl Fn(LogId, &Outgoing) -> bool,
+        new: impl FnOnce(u64, u32) -> Outgoing,
+    ) {
+        let now = cx.now;
+        let mut given = self.outgoing.values_mut();
+        if let Some((_, machine)) = given.find(|(of, machine)| suits(*of, machine)) {
+            machine.ask(now, user);
+            return;
+        }
+        if self.outgoing.len() >= OUTGOING_MAX {
+            refuse_copy(cx, log, user, CopyRefusal::Busy);
+            return;
+        }
+        self.exports += 1;
+        let chunk = cx.config.shards.map_or(1, |limits| limits.chunk_bytes);
+        let mut machine = new(self.exports, chunk);
+        machine.ask(now, user);
+        self.outgoing.insert(self.exports, (log, machine));
+    }
+
+    /// A peer requests a chunk.
+    pub(super) fn on_fetch(
+        &mut self,
+        cx: &mut Context<'_>,
+        log: LogId,
+        user: (NodeId, u64),
+        request: (u32, Option<ChunkHash>, bool),
+    ) {
+        match self.outgoing.values_mut().find(|(_, m)| m.serves(user)) {
+            Some((_, machine)) => machine.fetch(cx.now, user, request),
+            None => refuse_copy(cx, log, user, CopyRefusal::Unknown),
+        }
+    }
+
+    /// Keeps what a peer will lack, and the file that it fetches; it asks again long before the
+    /// time is up. If that is gone already, the peer will find out, and begin anew.
+    pub(super) fn on_hold(
+        &mut self,
+        now: Time,
+        shards: &mut Shards,
+        from: NodeId,
+        log: LogId,
+        after: Index,
+    ) {
+        for (of, machine) in self.outgoing.values_mut() {
+            if *of == log {
+                machine.needed(now, from, after);
+            }
+        }
+        if let Some(shard) = shards.touch(log) {
+            shard.hold(now, from, after, now + HOLD * 5);
+        }
+    }
+
+    /// Whether somebody fetches the copy of this shard from here.
+    pub(in crate::node) fn gives_copy(&self, log: LogId) -> bool {
+        self.outgoing.values().any(|(of, machine)| *of == log && !machine.is_over())
+    }
+
+    /// Handles the result of a file operation of an export.
+    pub(super) fn on_export_answer(
+        &mut self,
+        now: Time,
+        shards: &mut Shards,
+        log: LogId,
+        answer: CopyAnswer,
+    ) {
+        match answer {
+            CopyAnswer::Exporting { export } => {
+                if let Some((_, machine)) = self.outgoing.get_mut(&export) {
+                    machine.on_growth(now);
+                }
+            }
+            CopyAnswer::Exported { export, at, bytes } => {
+                let base = shards.all.get(&log).and_then(|held| held.base_at(at));
+                if let Some((_, machine)) = self.outgoing.get_mut(&export) {
+                    // A file that was handed to the node has no place in the log yet.
+                    let base = if machine.is_upload() { Some(Snapshot::default()) } else { base };
+                    machine.on_made(base, at, bytes);
+                }
+            }
+            CopyAnswer::Read { export, .. } | CopyAnswer::ExportFailed { export, .. } => {
+                if let CopyAnswer::ExportFailed { fault: fault @ Fault::Corrupt(_), .. } = &answer {
+                    self.distrust_given(shards, log, export, fault.clone());
+                }
+                if let Some((_, machine)) = self.outgoing.get_mut(&export) {
+                    machine.on_answer(answer);
+                }
+            }
+            _ => unreachable!("not the result of an export"),
+        }
+    }
+
+    /// The live copy could not be given, for its file is damaged. Whoever does not read it would not find
+    /// out, and go on calling it whole.
+    fn distrust_given(&mut self, shards: &mut Shards, log: LogId, export: u64, fault: Fault) {
+        let live = self.outgoing.get(&export).and_then(|(_, machine)| machine.live());
+        if live.is_some()
+            && let Some(held) = shards.touch(log)
+            && held.generation() == live
+        {
+            held.note_damage(fault);
+        }
+    }
+
+    /// Ends all exports of a removed shard.
+    pub(super) fn close_exports(&mut self, cx: &mut Context<'_>, shards: &mut Shards, log: LogId) {
+        let exports = self.outgoing.iter_mut().filter(|(_, (of, _))| *of == log);
+        let exports: Vec<u64> = exports
+            .map(|(export, (_, machine))| {
+                machine.close();
+                *export
+            })
+            .collect();
+        exports.into_iter().for_each(|export| self.drain_outgoing(cx, shards, export));
+    }
+
+    fn drain_outgoing(&mut self, cx: &mut Context<'_>, shards: &mut Shards, export: u64) {
+        while let Some((log, machine)) = self.outgoing.get_mut(&export) {
+            let log = *log;
+            match machine.next_step() {
+                Some(OutgoingStep::Send(to, message)) => cx.send_copy_message(log, to, message),
+                Some(OutgoingStep::Call(call)) => cx.out.push_back(Output::Copy { log, call }),
+                Some(OutgoingStep::Hold(after)) => {
+                    self.on_hold(cx.now, shards, cx.id(), log, after);
+                    hold_at_owner(cx, shards, log, after);
+                }
+                None => {
+                    if machine.is_over() {
+                        self.outgoing.remove(&export);
+                    }
+                    return;
+                }
+            }
+        }
+    }
+}
+
+fn hold_at_owner(cx: &mut Context<'_>, shards: &Shards, log: LogId, after: Index) {
+    let owner = shards.all.get(&log).and_then(|held| held.log().leader());
+    if let Some(owner) = owner.filter(|owner| *owner != cx.id()) {
+        cx.send_copy_message(log, owner, CopyMessage::Hold { after });
+    }
+}
+
+fn refuse_copy(
+    cx: &mut Context<'_>,
+    log: LogId,
+    (node, transfer): (NodeId, u64),
+    reason: CopyRefusal,
+) {
+    cx.send_copy_message(log, node, CopyMessage::Refused { transfer, reason });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::tests::fixture::Fixture;
+
+    #[test]
+    fn peers_share_the_export_of_an_upload_and_exports_are_bounded() {
+        let (mut node, mut exports) = (Fixture::new(), Exports::default());
+        let cx = &mut node.context();
+        exports.on_ask_upload(cx, LogId(1), (NodeId(2), 1), 0);
+        exports.on_ask_upload(cx, LogId(1), (NodeId(3), 2), 0);
+        assert_eq!(exports.outgoing.len(), 1);
+        for upload in 1..10 {
+            exports.on_ask_upload(cx, LogId(1), (NodeId(4), upload), upload);
+        }
+        assert_eq!(exports.outgoing.len(), OUTGOING_MAX);
+    }
+}

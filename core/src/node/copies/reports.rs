@@ -1,0 +1,177 @@
+//! Exchanges the state of each copy with peers, and publishes transfer progress to clients.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::copies::{CopyReport, CopyState};
+use crate::ids::{ClusterId, LinkId, LogId, NodeId};
+use crate::node::context::Context;
+use crate::node::shards::Shards;
+use crate::node::{Event, Output};
+use crate::time::Time;
+use crate::wire::{self, COPIES_MAX, Packet};
+
+/// How often the others are told of copies of which there is no news.
+const TELL_AGAIN: Duration = Duration::from_secs(2);
+/// How often clients are told of progress.
+const TELL: Duration = Duration::from_secs(1);
+
+/// The latest reports received from peers, and those last sent.
+#[derive(Default, Debug)]
+pub(in crate::node) struct Reports {
+    /// What is known of the copies of others.
+    reports: BTreeMap<(LogId, NodeId), CopyReport>,
+    /// What the others were told of this node's.
+    told: BTreeMap<LogId, CopyReport>,
+    /// When all is told once more.
+    tell_all: Time,
+    /// The copies that are not whole, as they were last told to clients, and when.
+    unwhole: (Time, Vec<(LogId, NodeId, CopyReport)>),
+}
+
+impl Reports {
+    /// What a node has said of its copy.
+    pub(in crate::node) fn report(&self, log: LogId, node: NodeId) -> Option<&CopyReport> {
+        self.reports.get(&(log, node))
+    }
+
+    /// The latest reports of other servers about one shard.
+    pub(in crate::node) fn reports_for(
+        &self,
+        log: LogId,
+    ) -> impl Iterator<Item = (NodeId, &CopyReport)> {
+        self.reports
+            .range((log, NodeId(0))..=(log, NodeId(u128::MAX)))
+            .map(|((_, node), report)| (*node, report))
+    }
+
+    pub(super) fn reports(&self) -> impl Iterator<Item = (LogId, NodeId, &CopyReport)> {
+        self.reports.iter().map(|((log, node), report)| (*log, *node, report))
+    }
+
+    pub(super) fn keep_servers(&mut self, is_server: impl Fn(&NodeId) -> bool) {
+        self.reports.retain(|(_, node), _| is_server(node));
+    }
+
+    pub(super) fn forget(&mut self, log: LogId) {
+        self.reports.retain(|(of, _), _| *of != log);
+        self.told.remove(&log);
+    }
+
+    /// Stores a peer's report. Returns whether the copy became busy or stopped being busy.
+    pub(super) fn insert(&mut self, log: LogId, node: NodeId, report: CopyReport) -> bool {
+        let turned = turns(self.report(log, node), &report);
+        self.reports.insert((log, node), report);
+        turned
+    }
+
+    pub(super) fn remove(&mut self, log: LogId, node: NodeId) {
+        self.reports.remove(&(log, node));
+    }
+
+    /// Records the reports of the local copies. Returns those to send, and the logs whose copy
+    /// became busy or stopped being busy.
+    pub(super) fn update_own(
+        &mut self,
+        now: Time,
+        own: impl Iterator<Item = (LogId, CopyReport)>,
+    ) -> (Vec<(LogId, CopyReport)>, Vec<LogId>) {
+        let again = now >= self.tell_all;
+        if again {
+            self.tell_all = now + TELL_AGAIN;
+        }
+        let (mut news, mut turned) = (Vec::new(), Vec::new());
+        for (log, report) in own {
+            if again || self.told.get(&log) != Some(&report) {
+                let before = self.told.insert(log, report.clone());
+                turned.extend(turns(before.as_ref(), &report).then_some(log));
+                news.push((log, report));
+            }
+        }
+        (news, turned)
+    }
+
+    /// Sends the last report of every local copy to `peer`.
+    pub(super) fn send_all(&self, cx: &mut Context<'_>, shards: &Shards, peer: NodeId) {
+        let Some(cluster) = cx.identity.known_cluster() else { return };
+        let all: Vec<(LogId, CopyReport)> =
+            self.told.iter().map(|(log, report)| (*log, report.clone())).collect();
+        send_reports(cx, shards, cluster, &all, Some(peer));
+    }
+
+    /// Clients hear of copies that are not whole.
+    pub(super) fn tell_of_transfers(
+        &mut self,
+        cx: &mut Context<'_>,
+        unwhole: Vec<(LogId, NodeId, CopyReport)>,
+    ) {
+        let now = cx.now;
+
+        let (at, told) = &self.unwhole;
+        let kind = |(log, node, report): &(LogId, NodeId, CopyReport)| {
+            (*log, *node, matches!(report.state, CopyState::Receiving(_)))
+        };
+        let same = unwhole.iter().map(kind).eq(told.iter().map(kind));
+        if unwhole == *told || (same && now.since(*at) < TELL) {
+            return;
+        }
+        self.unwhole = (now, unwhole.clone());
+        cx.out.push_back(Output::Event(Event::Copies(unwhole)));
+    }
+}
+
+/// Whether a copy has become busy, or is so no more.
+fn turns(before: Option<&CopyReport>, now: &CopyReport) -> bool {
+    let is_busy = |report: &CopyReport| report.state == CopyState::Opening;
+    before.is_some_and(is_busy) != is_busy(now)
+}
+
+pub(super) fn send_reports(
+    cx: &mut Context<'_>,
+    shards: &Shards,
+    cluster: ClusterId,
+    news: &[(LogId, CopyReport)],
+    only: Option<NodeId>,
+) {
+    if news.is_empty() {
+        return;
+    }
+    let Some(document) = cx.present() else { return };
+    // Who leads a log from outside has to know, too, of the copies that are to be whole before it may go.
+    let led = shards.all.values().filter_map(|held| held.log().leader());
+    let outside: BTreeSet<NodeId> =
+        led.filter(|leader| !document.servers.contains_key(leader)).collect();
+    let me = cx.id();
+    let peers = document.servers.keys().chain(&outside);
+    let peers = peers.filter(|n| **n != me && only.is_none_or(|o| o == **n));
+    let links: Vec<LinkId> = peers.filter_map(|peer| cx.links.usable(*peer)).collect();
+    if links.is_empty() {
+        return;
+    }
+    let packet = |some: &[_]| Packet::Copies { cluster, copies: some.to_vec() };
+    let packets = news.chunks(COPIES_MAX).map(|some| wire::encode_packet(&packet(some)).into());
+    let packets: Vec<Bytes> = packets.collect();
+    for link in links {
+        for bytes in &packets {
+            cx.out.push_back(Output::Packet { link, bytes: bytes.clone() });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::Index;
+
+    #[test]
+    fn an_unchanged_report_is_resent_only_periodically() {
+        let mut reports = Reports::default();
+        let report = CopyReport { applied: Index(1), state: CopyState::Whole };
+        let mut sent = |now| reports.update_own(now, [(LogId(1), report.clone())].into_iter()).0;
+        assert_eq!(sent(Time::ZERO).len(), 1);
+        assert_eq!(sent(Time::ZERO + TELL_AGAIN / 2).len(), 0);
+        assert_eq!(sent(Time::ZERO + TELL_AGAIN).len(), 1);
+    }
+}
