@@ -18,6 +18,7 @@ use crate::configuration::Configuration;
 use crate::copies::CopyMessage;
 use crate::ids::{CommandId, LinkId, LogId, NodeId};
 use crate::raft::Raft;
+use crate::shard::Name;
 use crate::time::Time;
 use crate::wire::{Hello, Packet};
 
@@ -92,6 +93,11 @@ impl<'a> View<'a> {
             acknowledged: None,
             addresses: self.config.addresses,
         }
+    }
+
+    /// What the copies of a shard of this cluster call themselves.
+    pub(super) fn shard_name(&self, log: LogId) -> Option<Name> {
+        self.present().map(|document| Name::new(document.origin, log))
     }
 }
 

@@ -201,7 +201,7 @@ impl Node {
             }
             self.each_shard(|shard, now| shard.link_lost(now, gone.peer));
             self.copies.receiver.copies_lost_link(context!(self), &self.shards, gone.peer);
-            self.staging_lost_link(gone.peer);
+            self.restores.staging_lost_link(gone.peer);
         }
     }
 

@@ -234,7 +234,7 @@ impl Node {
     /// Its copy of the shard with that log, if it holds one.
     #[must_use]
     pub fn shard(&self, log: LogId) -> Option<&crate::shard::Shard> {
-        self.shards.all.get(&log).map(AsRef::as_ref)
+        self.shards.shard(log)
     }
 
     /// What clients are told at the moment; `None`: it is in no cluster.

@@ -11,9 +11,11 @@ use std::time::Duration;
 
 use rand_core::Rng as _;
 
-use super::context::{context, view};
-use super::copies::HOLD;
-use super::{Node, Output};
+use super::Output;
+use super::context::{Context, View};
+use super::copies::{Copies, HOLD};
+use super::shards::Shards;
+use super::verify::Completion;
 use crate::copies::{
     CopyAnswer, CopyCall, CopyMessage, CopyState, Goal, Incoming, IncomingStep, Unneeded,
 };
@@ -91,19 +93,24 @@ impl Restores {
         self.staged.remove(&log);
         self.swept.remove(&log);
     }
-}
 
-impl Node {
     /// Replaces the content of a shard whose log this node leads; answered by its deadline.
-    pub(super) fn restore(&mut self, id: RequestId, log: LogId, upload: Upload, until: Time) {
-        let now = self.now;
-        let held = self.shards.all.get(&log);
+    pub(super) fn restore(
+        &mut self,
+        now: Time,
+        shards: &Shards,
+        id: RequestId,
+        log: LogId,
+        upload: Upload,
+        until: Time,
+    ) -> Result<(), ShardError> {
+        let held = shards.all.get(&log);
         let error = match held {
             Some(held) if held.log().is_settled_leader() && !held.log().is_transferring() => {
                 let active = |node: &NodeId| held.log().is_active(now, *node);
                 let reached: BTreeSet<NodeId> =
                     held.log().membership().voters().into_iter().filter(active).collect();
-                if self.restores.running.contains_key(&log) {
+                if self.running.contains_key(&log) {
                     Some(ShardError::Restoring)
                 } else if held.is_ahead_of_log() {
                     held.lack().map(ShardError::Unavailable)
@@ -119,13 +126,11 @@ impl Node {
             _ => Some(ShardError::NotOwner { owner: None }),
         };
         let (None, Some(held)) = (&error, held) else {
-            let error = error.unwrap_or(ShardError::NotOwner { owner: None });
-            self.on_shard_reply(id, Reply::Failed(error));
-            return;
+            return Err(error.unwrap_or(ShardError::NotOwner { owner: None }));
         };
         let term = held.log().term();
-        self.restores.last += 1;
-        let stage = StageId { term, number: self.restores.last };
+        self.last += 1;
+        let stage = StageId { term, number: self.last };
         let left = until.since(now);
         let running = Running {
             id,
@@ -139,68 +144,75 @@ impl Node {
             repeat: now,
             lost: None,
         };
-        self.restores.running.insert(log, running);
-        self.restores.look = now;
-        self.run_restores();
+        self.running.insert(log, running);
+        self.look = now;
+        Ok(())
     }
 
     /// Lets restores and files on their way go on.
-    pub(super) fn run_restores(&mut self) {
-        if self.restores.running.is_empty() && self.restores.staging.is_empty() {
-            return;
+    ///
+    /// Returns the logs for which [`Self::drive_restore`] is due.
+    pub(super) fn run_restores(&mut self, cx: &mut Context<'_>, shards: &mut Shards) -> Vec<LogId> {
+        if self.running.is_empty() && self.staging.is_empty() {
+            return Vec::new();
         }
-        let now = self.now;
-        let logs: Vec<LogId> = self.restores.staging.keys().copied().collect();
+        let now = cx.now;
+        let logs: Vec<LogId> = self.staging.keys().copied().collect();
         for log in logs {
-            if let Some(Staging { machine: Some(machine), .. }) =
-                self.restores.staging.get_mut(&log)
+            if let Some(Staging { machine: Some(machine), .. }) = self.staging.get_mut(&log)
                 && machine.next() <= now
             {
                 machine.tick(now);
             }
-            self.hold_upload(log);
-            self.drain_staging(log);
+            self.hold_upload(cx, log);
+            self.drain_staging(cx, shards, log);
         }
-        if self.restores.running.is_empty() || now < self.restores.look {
-            return;
+        if self.running.is_empty() || now < self.look {
+            return Vec::new();
         }
-        self.restores.look = now + LOOK;
-        let logs: Vec<LogId> = self.restores.running.keys().copied().collect();
-        for log in logs {
-            self.drive_restore(log);
-        }
+        self.look = now + LOOK;
+        self.running.keys().copied().collect()
     }
 
-    fn drive_restore(&mut self, log: LogId) {
-        let Some(running) = self.restores.running.get(&log) else { return };
-        if let Some(shard) = self.shards.touch(log) {
-            shard.defer_handover(self.now);
+    /// Advances one restore. Returns its result if it has ended.
+    pub(super) fn drive_restore(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut Shards,
+        copies: &Copies,
+        log: LogId,
+    ) -> Option<Completion> {
+        let running = self.running.get(&log)?;
+        if let Some(shard) = shards.touch(log) {
+            shard.defer_handover(cx.now);
         }
-        match running.put {
-            true => self.follow_restore(log),
-            false => self.gather_stages(log),
-        }
+        let reply = match running.put {
+            true => self.follow_restore(cx, shards, copies, log),
+            false => self.gather_stages(cx, shards, log),
+        }?;
+        Some((self.running.remove(&log)?.id, reply))
     }
 
     /// Sees to it that the file comes to the copies; puts the entry when it has.
-    fn gather_stages(&mut self, log: LogId) {
-        let (now, me) = (self.now, self.id());
-        let copies: BTreeSet<NodeId> = match self.document.as_ref().and_then(|d| d.shard_of(log)) {
+    fn gather_stages(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut Shards,
+        log: LogId,
+    ) -> Option<Reply> {
+        let (now, me) = (cx.now, cx.id());
+        let copies: BTreeSet<NodeId> = match cx.document.and_then(|d| d.shard_of(log)) {
             Some(shard) => shard.shard.copies.keys().copied().collect(),
             None => BTreeSet::new(),
         };
-        let reached = |node: &NodeId| *node == me || self.links.usable(*node).is_some();
+        let reached = |node: &NodeId| *node == me || cx.links.usable(*node).is_some();
         let here: BTreeSet<NodeId> = copies.into_iter().filter(reached).collect();
-        let (Some(running), Some(held)) =
-            (self.restores.running.get(&log), self.shards.all.get(&log))
-        else {
-            self.end_restore(log, Reply::Failed(ShardError::NotOwner { owner: None }));
-            return;
+        let (Some(running), Some(held)) = (self.running.get(&log), shards.all.get(&log)) else {
+            return Some(Reply::Failed(ShardError::NotOwner { owner: None }));
         };
         if !held.log().is_settled_leader() || held.log().term() != running.stage.term {
             let owner = held.log().leader().filter(|leader| *leader != me);
-            self.end_restore(log, Reply::Failed(ShardError::NotOwner { owner }));
-            return;
+            return Some(Reply::Failed(ShardError::NotOwner { owner }));
         }
         let source_is_here = reached(&running.upload.node);
         let (stage, upload) = (running.stage, running.upload);
@@ -212,21 +224,20 @@ impl Node {
         let over = waiting.is_empty() || lost || now >= running.staged_until;
         if over && enough {
             let holders = running.staged.clone();
-            if let Some(running) = self.restores.running.get_mut(&log) {
+            if let Some(running) = self.running.get_mut(&log) {
                 running.put = true;
             }
-            if let Some(held) = self.shards.touch(log) {
+            if let Some(held) = shards.touch(log) {
                 held.put_restore(now, stage, holders);
             }
-            return;
+            return None;
         }
         if over {
-            let why = self.why_not_staged(log, lost);
-            self.abort_restore(log, ShardError::NotStaged(why));
-            return;
+            let why = self.why_not_staged(cx, log, lost);
+            return self.abort_restore(cx, shards, log, ShardError::NotStaged(why));
         }
         let again = now >= running.repeat;
-        if let Some(running) = self.restores.running.get_mut(&log) {
+        if let Some(running) = self.running.get_mut(&log) {
             running.lost = if source_is_here { None } else { running.lost.or(Some(now)) };
             if again {
                 running.repeat = now + REPEAT;
@@ -234,19 +245,20 @@ impl Node {
         }
         for node in waiting.into_iter().filter(|_| again) {
             if node == me {
-                self.on_stage(me, log, stage, upload);
+                self.on_stage(cx, shards, me, log, stage, upload);
             } else {
-                context!(self).send_copy_message(log, node, CopyMessage::Stage { stage, upload });
+                cx.send_copy_message(log, node, CopyMessage::Stage { stage, upload });
             }
         }
+        None
     }
 
-    fn why_not_staged(&self, log: LogId, lost: bool) -> String {
-        let name = |node: &NodeId| match &self.document {
+    fn why_not_staged(&self, cx: &View<'_>, log: LogId, lost: bool) -> String {
+        let name = |node: &NodeId| match cx.document {
             Some(document) => document.name_of(*node),
             None => node.short(),
         };
-        let Some(running) = self.restores.running.get(&log) else { return String::new() };
+        let Some(running) = self.running.get(&log) else { return String::new() };
         let failed = running.failed.iter().map(|(node, why)| format!("{}: {why}", name(node)));
         let failed: Vec<String> = failed.collect();
         match (lost, failed.is_empty()) {
@@ -257,13 +269,16 @@ impl Node {
     }
 
     /// The entry is to be put, or is in the log: what has become of it?
-    fn follow_restore(&mut self, log: LogId) {
-        let now = self.now;
-        let (Some(running), Some(held)) =
-            (self.restores.running.get(&log), self.shards.all.get(&log))
-        else {
-            self.end_restore(log, Reply::Failed(ShardError::OutcomeUnknown));
-            return;
+    fn follow_restore(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut Shards,
+        copies: &Copies,
+        log: LogId,
+    ) -> Option<Reply> {
+        let now = cx.now;
+        let (Some(running), Some(held)) = (self.running.get(&log), shards.all.get(&log)) else {
+            return Some(Reply::Failed(ShardError::OutcomeUnknown));
         };
         let late = now >= running.until;
         match held.restore_state(running.stage) {
@@ -272,187 +287,187 @@ impl Node {
                 let committed = raft.commit() >= at.index;
                 match raft.term_at(at.index) {
                     Some(term) if committed && term == at.term => {
-                        if self.have_come_to(log, at.index) {
-                            self.end_restore(log, Reply::Done { at, rows: Vec::new() });
-                        } else if late {
-                            let below = ShardError::CommittedBelowQuorum { at };
-                            self.end_restore(log, Reply::Failed(below));
+                        if have_come_to(cx, shards, copies, log, at.index) {
+                            Some(Reply::Done { at, rows: Vec::new() })
+                        } else {
+                            late.then_some(Reply::Failed(ShardError::CommittedBelowQuorum { at }))
                         }
                     }
                     // Another entry is there: it never will be.
                     Some(term) if committed && term != at.term => {
-                        let owner = raft.leader();
-                        self.end_restore(log, Reply::Failed(ShardError::NotOwner { owner }));
+                        Some(Reply::Failed(ShardError::NotOwner { owner: raft.leader() }))
                     }
-                    _ if late => {
-                        self.end_restore(log, Reply::Failed(ShardError::OutcomeUnknown));
-                    }
-                    _ => {}
+                    _ => late.then_some(Reply::Failed(ShardError::OutcomeUnknown)),
                 }
             }
             Some(RestoreState::Refused(error)) => {
                 let error = error.clone();
-                self.abort_restore(log, error);
+                self.abort_restore(cx, shards, log, error)
             }
-            Some(RestoreState::Waiting) if !late => {}
-            Some(RestoreState::Waiting) | None => self.abort_restore(log, ShardError::TimedOut),
+            Some(RestoreState::Waiting) if !late => None,
+            Some(RestoreState::Waiting) | None => {
+                self.abort_restore(cx, shards, log, ShardError::TimedOut)
+            }
         }
-    }
-
-    /// Whether as many voters as the write quorum asks for have the new content.
-    fn have_come_to(&self, log: LogId, index: Index) -> bool {
-        let Some(held) = self.shards.all.get(&log) else { return false };
-        let come = |node: &NodeId| {
-            let report = self.copies.report_of(view!(self), &self.shards, log, *node);
-            report.is_some_and(|r| r.applied >= index && r.state == CopyState::Whole)
-        };
-        // Whoever votes has been added or taken out since, perhaps: the promise is that of the entry.
-        let mut voters = held.log().membership().voters();
-        voters.extend(held.log().membership_at(index).voters());
-        let come = voters.into_iter().filter(come).collect();
-        held.applied() >= index && held.is_open() && held.are_enough_for(index, &come)
     }
 
     /// The entry is not in the log and will not be: nobody needs to keep the file.
-    fn abort_restore(&mut self, log: LogId, error: ShardError) {
-        let Some(stage) = self.restores.running.get(&log).map(|running| running.stage) else {
-            return;
-        };
-        let in_time = self.shards.touch(log).is_none_or(|held| held.cancel_restore(stage));
+    fn abort_restore(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut Shards,
+        log: LogId,
+        error: ShardError,
+    ) -> Option<Reply> {
+        let stage = self.running.get(&log)?.stage;
+        let in_time = shards.touch(log).is_none_or(|held| held.cancel_restore(stage));
         if !in_time {
-            return;
+            return None;
         }
-        let shard = self.document.as_ref().and_then(|document| document.shard_of(log));
+        let shard = cx.document.and_then(|document| document.shard_of(log));
         let nodes: Vec<NodeId> =
             shard.map(|shard| shard.shard.copies.keys().copied().collect()).unwrap_or_default();
-        let me = self.id();
+        let me = cx.id();
         for node in nodes {
             if node == me {
-                self.unstage_here(log, stage);
+                self.unstage_here(cx, shards, log, stage);
             } else {
-                context!(self).send_copy_message(log, node, CopyMessage::Unstage { stage });
+                cx.send_copy_message(log, node, CopyMessage::Unstage { stage });
             }
         }
-        self.end_restore(log, Reply::Failed(error));
-    }
-
-    fn end_restore(&mut self, log: LogId, reply: Reply) {
-        if let Some(running) = self.restores.running.remove(&log) {
-            self.on_shard_reply(running.id, reply);
-        }
+        Some(Reply::Failed(error))
     }
 
     /// The leader of a log wants a file beside this node's copy.
-    pub(super) fn on_stage(&mut self, leader: NodeId, log: LogId, stage: StageId, upload: Upload) {
-        let Some(held) = self.shards.all.get(&log) else {
+    pub(super) fn on_stage(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut Shards,
+        leader: NodeId,
+        log: LogId,
+        stage: StageId,
+        upload: Upload,
+    ) {
+        let Some(held) = shards.all.get(&log) else {
             let none = Some("it holds no copy of the shard".to_owned());
-            self.tell_staged(leader, log, stage, none);
+            self.tell_staged(cx, leader, log, stage, none);
             return;
         };
         if stage.term < held.log().term() {
             return;
         }
-        if self.restores.staged.get(&log) == Some(&stage) {
-            self.tell_staged(leader, log, stage, None);
+        if self.staged.get(&log) == Some(&stage) {
+            self.tell_staged(cx, leader, log, stage, None);
             return;
         }
-        match self.restores.staging.get(&log) {
+        match self.staging.get(&log) {
             Some(under_way) if under_way.stage >= stage => return,
-            Some(_) => self.stop_staging(log),
+            Some(_) => self.stop_staging(cx, shards, log),
             None => {}
         }
-        let machine = if upload.node == self.id() {
+        let machine = if upload.node == cx.id() {
             let call = CopyCall::StageOwn { stage, upload: upload.number };
-            self.out.push_back(Output::Copy { log, call });
+            cx.out.push_back(Output::Copy { log, call });
             None
         } else {
-            let rate_max = self.config.shards.and_then(|limits| limits.copy_rate_max);
+            let rate_max = cx.config.shards.and_then(|limits| limits.copy_rate_max);
             let goal = Goal::Stage { stage, upload: upload.number };
-            let transfer = self.rng.next_u64();
-            Some(Incoming::new((transfer, upload.node), goal, rate_max, self.now))
+            let transfer = cx.rng.next_u64();
+            Some(Incoming::new((transfer, upload.node), goal, rate_max, cx.now))
         };
-        self.restores.staging.insert(log, Staging { stage, leader, machine, held: self.now });
-        self.drain_staging(log);
+        self.staging.insert(log, Staging { stage, leader, machine, held: cx.now });
+        self.drain_staging(cx, shards, log);
     }
 
     /// The server with the file is to keep it open, though this node's files may be at work for
     /// long and ask for nothing.
-    fn hold_upload(&mut self, log: LogId) {
-        let now = self.now;
-        let Some(staging) = self.restores.staging.get_mut(&log) else { return };
+    fn hold_upload(&mut self, cx: &mut Context<'_>, log: LogId) {
+        let now = cx.now;
+        let Some(staging) = self.staging.get_mut(&log) else { return };
         let Some(machine) = &staging.machine else { return };
         let Some(after) = machine.base().map(|base| base.index) else { return };
         if now.since(staging.held) >= HOLD {
             staging.held = now;
             let donor = machine.donor();
-            context!(self).send_copy_message(log, donor, CopyMessage::Hold { after });
+            cx.send_copy_message(log, donor, CopyMessage::Hold { after });
         }
     }
 
-    fn stop_staging(&mut self, log: LogId) {
-        if let Some(Staging { machine: Some(machine), .. }) = self.restores.staging.get_mut(&log) {
+    fn stop_staging(&mut self, cx: &mut Context<'_>, shards: &mut Shards, log: LogId) {
+        if let Some(Staging { machine: Some(machine), .. }) = self.staging.get_mut(&log) {
             machine.end();
         }
-        self.drain_staging(log);
-        self.restores.staging.remove(&log);
+        self.drain_staging(cx, shards, log);
+        self.staging.remove(&log);
     }
 
-    fn drain_staging(&mut self, log: LogId) {
-        while let Some(Staging { stage, machine: Some(machine), .. }) =
-            self.restores.staging.get_mut(&log)
-        {
+    fn drain_staging(&mut self, cx: &mut Context<'_>, shards: &mut Shards, log: LogId) {
+        while let Some(Staging { stage, machine: Some(machine), .. }) = self.staging.get_mut(&log) {
             let (stage, donor) = (*stage, machine.donor());
             let Some(step) = machine.next_step() else { return };
             match step {
-                IncomingStep::Send(message) => {
-                    context!(self).send_copy_message(log, donor, message)
-                }
-                IncomingStep::Call(call) => self.out.push_back(Output::Copy { log, call }),
+                IncomingStep::Send(message) => cx.send_copy_message(log, donor, message),
+                IncomingStep::Call(call) => cx.out.push_back(Output::Copy { log, call }),
                 IncomingStep::DonorFailed { reason, .. } => {
-                    self.staging_ended(log, stage, Some(reason));
+                    self.staging_ended(cx, shards, log, stage, Some(reason));
                 }
                 IncomingStep::Failed(fault) => {
-                    self.staging_ended(log, stage, Some(fault.to_string()));
+                    self.staging_ended(cx, shards, log, stage, Some(fault.to_string()));
                 }
-                IncomingStep::Staged(_) => self.staging_ended(log, stage, None),
+                IncomingStep::Staged(_) => self.staging_ended(cx, shards, log, stage, None),
                 IncomingStep::Ready { .. } => {}
             }
         }
     }
 
-    fn staging_ended(&mut self, log: LogId, stage: StageId, failed: Option<String>) {
-        let Some(staging) = self.restores.staging.get(&log).filter(|s| s.stage == stage) else {
+    fn staging_ended(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut Shards,
+        log: LogId,
+        stage: StageId,
+        failed: Option<String>,
+    ) {
+        let Some(staging) = self.staging.get(&log).filter(|s| s.stage == stage) else {
             return;
         };
         let leader = staging.leader;
-        self.restores.staging.remove(&log);
+        self.staging.remove(&log);
         if failed.is_none() {
-            self.restores.staged.insert(log, stage);
-            if let Some(shard) = self.shards.touch(log) {
+            self.staged.insert(log, stage);
+            if let Some(shard) = shards.touch(log) {
                 shard.expect_restore(stage);
             }
         }
-        self.tell_staged(leader, log, stage, failed);
+        self.tell_staged(cx, leader, log, stage, failed);
     }
 
-    fn tell_staged(&mut self, leader: NodeId, log: LogId, stage: StageId, failed: Option<String>) {
+    fn tell_staged(
+        &mut self,
+        cx: &mut Context<'_>,
+        leader: NodeId,
+        log: LogId,
+        stage: StageId,
+        failed: Option<String>,
+    ) {
         let failed = failed.map(|reason| reason.chars().take(REASON_MAX).collect());
-        if leader == self.id() {
-            self.on_staged(leader, log, stage, failed);
+        if leader == cx.id() {
+            self.on_staged(cx.now, leader, log, stage, failed);
         } else {
-            context!(self).send_copy_message(log, leader, CopyMessage::Staged { stage, failed });
+            cx.send_copy_message(log, leader, CopyMessage::Staged { stage, failed });
         }
     }
 
     /// A copy says whether the file lies beside it.
     pub(super) fn on_staged(
         &mut self,
+        now: Time,
         from: NodeId,
         log: LogId,
         stage: StageId,
         failed: Option<String>,
     ) {
-        let Some(running) = self.restores.running.get_mut(&log).filter(|r| r.stage == stage) else {
+        let Some(running) = self.running.get_mut(&log).filter(|r| r.stage == stage) else {
             return;
         };
         match failed {
@@ -464,88 +479,135 @@ impl Node {
                 running.failed.insert(from, reason);
             }
         }
-        self.restores.look = self.now;
+        self.look = now;
     }
 
     /// The leader of that term will never name the file in an entry.
-    pub(super) fn on_unstage(&mut self, from: NodeId, log: LogId, stage: StageId) {
-        let Some(raft) = self.shards.all.get(&log).map(|held| held.log()) else { return };
+    pub(super) fn on_unstage(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut Shards,
+        from: NodeId,
+        log: LogId,
+        stage: StageId,
+    ) {
+        let Some(raft) = shards.all.get(&log).map(|held| held.log()) else { return };
         if raft.term() == stage.term && raft.leader() == Some(from) {
-            self.unstage_here(log, stage);
+            self.unstage_here(cx, shards, log, stage);
         }
     }
 
     /// Nothing will ever ask for a staged file here.
-    pub(super) fn unstage_here(&mut self, log: LogId, stage: StageId) {
-        if self.restores.staging.get(&log).is_some_and(|staging| staging.stage == stage) {
-            self.stop_staging(log);
+    pub(super) fn unstage_here(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut Shards,
+        log: LogId,
+        stage: StageId,
+    ) {
+        if self.staging.get(&log).is_some_and(|staging| staging.stage == stage) {
+            self.stop_staging(cx, shards, log);
         }
-        self.restores.staged.retain(|of, held| *of != log || *held != stage);
+        self.staged.retain(|of, held| *of != log || *held != stage);
         let call = CopyCall::Unstage(Unneeded::One(stage));
-        self.out.push_back(Output::Copy { log, call });
-    }
-
-    /// The copy has come to the entry that names a staged file.
-    pub(super) fn place_staged(&mut self, log: LogId, placing: Placing) {
-        // A full copy on its way would go to the same place.
-        self.copies.receiver.stop_transfer(context!(self), &mut self.shards, log);
-        let Placing { stage, at, generation } = placing;
-        let notes = self.shard_name(log).iter().map(Name::note).collect();
-        let call = CopyCall::Place { stage, at, notes, generation };
-        self.out.push_back(Output::Copy { log, call });
+        cx.out.push_back(Output::Copy { log, call });
     }
 
     /// A copy that holds an entry of a later term needs no file that was staged in an earlier one.
-    pub(super) fn sweep_stages(&mut self) {
-        let terms = self.shards.all.iter();
+    pub(super) fn sweep_stages(&mut self, cx: &mut Context<'_>, shards: &mut Shards) {
+        let terms = shards.all.iter();
         let terms = terms.filter_map(|(log, held)| Some((*log, held.applied_term()?)));
-        let due = |(log, term): &(LogId, Term)| self.restores.swept.get(log) != Some(term);
+        let due = |(log, term): &(LogId, Term)| self.swept.get(log) != Some(term);
         let due: Vec<(LogId, Term)> = terms.filter(due).collect();
         for (log, term) in due {
-            self.restores.swept.insert(log, term);
-            self.restores.staged.retain(|of, stage| *of != log || stage.term >= term);
-            if self.restores.staging.get(&log).is_some_and(|s| s.stage.term < term) {
-                self.stop_staging(log);
+            self.swept.insert(log, term);
+            self.staged.retain(|of, stage| *of != log || stage.term >= term);
+            if self.staging.get(&log).is_some_and(|s| s.stage.term < term) {
+                self.stop_staging(cx, shards, log);
             }
             let call = CopyCall::Unstage(Unneeded::Before(term));
-            self.out.push_back(Output::Copy { log, call });
+            cx.out.push_back(Output::Copy { log, call });
         }
     }
 
     /// What the donor of a file says.
-    pub(super) fn staging_message(&mut self, from: NodeId, log: LogId, message: CopyMessage) {
-        let now = self.now;
-        if let Some(Staging { machine: Some(machine), .. }) = self.restores.staging.get_mut(&log)
+    pub(super) fn staging_message(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut Shards,
+        from: NodeId,
+        log: LogId,
+        message: CopyMessage,
+    ) {
+        let now = cx.now;
+        if let Some(Staging { machine: Some(machine), .. }) = self.staging.get_mut(&log)
             && machine.donor() == from
         {
             machine.on_message(now, message);
-            self.drain_staging(log);
+            self.drain_staging(cx, shards, log);
         }
     }
 
     /// What the files say of one that is received.
-    pub(super) fn staging_answer(&mut self, log: LogId, answer: CopyAnswer) {
-        let now = self.now;
-        if let Some(Staging { machine: Some(machine), .. }) = self.restores.staging.get_mut(&log) {
+    pub(super) fn staging_answer(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut Shards,
+        log: LogId,
+        answer: CopyAnswer,
+    ) {
+        let now = cx.now;
+        if let Some(Staging { machine: Some(machine), .. }) = self.staging.get_mut(&log) {
             machine.on_answer(now, answer);
-            self.drain_staging(log);
+            self.drain_staging(cx, shards, log);
         }
     }
 
     /// A file that was handed to this node itself is staged, or cannot be.
-    pub(super) fn own_is_staged(&mut self, log: LogId, stage: StageId, result: Result<(), Fault>) {
-        self.staging_ended(log, stage, result.err().map(|fault| fault.to_string()));
+    pub(super) fn own_is_staged(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut Shards,
+        log: LogId,
+        stage: StageId,
+        result: Result<(), Fault>,
+    ) {
+        self.staging_ended(cx, shards, log, stage, result.err().map(|fault| fault.to_string()));
     }
 
     /// What comes from that peer comes no more: the leader asks again.
     pub(super) fn staging_lost_link(&mut self, peer: NodeId) {
-        self.restores.staging.retain(|_, staging| {
+        self.staging.retain(|_, staging| {
             staging.machine.as_ref().is_none_or(|machine| machine.donor() != peer)
         });
     }
+}
 
+/// Whether as many voters as the write quorum asks for have the new content.
+fn have_come_to(cx: &View<'_>, shards: &Shards, copies: &Copies, log: LogId, index: Index) -> bool {
+    let Some(held) = shards.all.get(&log) else { return false };
+    let come = |node: &NodeId| {
+        let report = copies.report_of(cx, shards, log, *node);
+        report.is_some_and(|r| r.applied >= index && r.state == CopyState::Whole)
+    };
+    // Whoever votes has been added or taken out since, perhaps: the promise is that of the entry.
+    let mut voters = held.log().membership().voters();
+    voters.extend(held.log().membership_at(index).voters());
+    let come = voters.into_iter().filter(come).collect();
+    held.applied() >= index && held.is_open() && held.are_enough_for(index, &come)
+}
+
+/// The copy has come to the entry that names a staged file.
+pub(super) fn place_staged(cx: &mut Context<'_>, log: LogId, placing: Placing) {
+    let Placing { stage, at, generation } = placing;
+    let notes = cx.shard_name(log).iter().map(Name::note).collect();
+    let call = CopyCall::Place { stage, at, notes, generation };
+    cx.out.push_back(Output::Copy { log, call });
+}
+
+#[cfg(test)]
+impl super::Node {
     /// Whether a restore runs here, and as which entry it is in the log.
-    #[cfg(test)]
     pub(crate) fn is_restoring(&self, log: LogId) -> Option<Option<crate::engine::Position>> {
         let running = self.restores.running.get(&log)?;
         let held = self.shards.all.get(&log)?;
@@ -553,5 +615,31 @@ impl Node {
             Some(RestoreState::Proposed(at)) => Some(*at),
             _ => None,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::tests::fixture::Fixture;
+
+    #[test]
+    fn a_restore_of_a_shard_that_is_not_led_here_is_refused() {
+        let mut restores = Restores::default();
+        let upload = Upload { node: NodeId(1), number: 1 };
+        let (shards, id) = (Shards::default(), RequestId(1));
+        let result = restores.restore(Time::ZERO, &shards, id, LogId(1), upload, Time(1));
+        assert_eq!(result, Err(ShardError::NotOwner { owner: None }));
+        assert_eq!(restores.next(), None);
+    }
+
+    #[test]
+    fn unstaging_deletes_the_file_and_forgets_it() {
+        let (mut node, mut restores) = (Fixture::new(), Restores::default());
+        let stage = StageId { term: Term(1), number: 1 };
+        restores.staged.insert(LogId(1), stage);
+        restores.unstage_here(&mut node.context(), &mut Shards::default(), LogId(1), stage);
+        assert!(restores.staged.is_empty());
+        assert!(matches!(node.outputs()[..], [Output::Copy { call: CopyCall::Unstage(_), .. }]));
     }
 }

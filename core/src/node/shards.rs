@@ -9,7 +9,7 @@ use super::context::{context, view};
 use super::dropped::Dropped;
 use super::links::push_packet;
 use super::persist::{LogBatch, Then};
-use super::{Event, Node, Output, StopReason};
+use super::{Event, Node, Output, StopReason, restore};
 use crate::configuration::{
     ConfigCommand, Configuration, CopyStatus, ExecutionMode, MAIN, Reach, ServerStatus, ShardRef,
     plan_shard,
@@ -18,7 +18,7 @@ use crate::copies::CopyState;
 use crate::faults::{self, Fault};
 use crate::ids::{ClusterId, ConfigVersion, Index, LinkId, LogId, NodeId, Term};
 use crate::raft::{Body, Change, Entry, Message, Raft, ReadId, Unreadable};
-use crate::shard::{Answer, Name, Shard, ShardId, StaticOwner, Terms};
+use crate::shard::{Answer, Shard, ShardId, StaticOwner, Terms};
 use crate::storage::{HardState, RecoveredLog, StorageOp};
 use crate::time::Time;
 use crate::wire::{LOGS_MAX, Packet, Request};
@@ -103,6 +103,10 @@ impl Shards {
     pub(super) fn votes_in(&self, log: LogId, node: NodeId) -> bool {
         let held = self.all.get(&log);
         held.is_some_and(|held| held.log().membership().is_voter(node))
+    }
+
+    pub(super) fn shard(&self, log: LogId) -> Option<&Shard> {
+        self.all.get(&log).map(AsRef::as_ref)
     }
 }
 
@@ -337,18 +341,13 @@ impl Node {
         let Some(limits) = self.config.shards else { return };
         let copy = recovered.copy;
         let raft = self.new_replica(log, recovered);
-        let mut shard = Shard::new(raft, (copy, self.shard_name(log)), limits, self.now);
+        let mut shard = Shard::new(raft, (copy, view!(self).shard_name(log)), limits, self.now);
         if self.may_have_dissolved() {
             shard.seal(self.now, true);
         }
         self.shards.all.insert(log, Box::new(shard));
         self.shards.touched.insert(log);
         self.shards.next_duties = Some(self.now);
-    }
-
-    /// What the copies of a shard of this cluster call themselves.
-    pub(super) fn shard_name(&self, log: LogId) -> Option<Name> {
-        self.present().map(|document| Name::new(document.origin, log))
     }
 
     pub(super) fn on_shard_message(&mut self, log: LogId, from: NodeId, message: Message) {
@@ -656,10 +655,12 @@ impl Node {
                 self.sql_owned_by(log, owner);
             }
             if let Some(place) = place {
-                self.place_staged(log, place);
+                // A full copy on its way would go to the same place.
+                self.copies.receiver.stop_transfer(context!(self), &mut self.shards, log);
+                restore::place_staged(context!(self), log, place);
             }
             if let Some(stage) = used {
-                self.unstage_here(log, stage);
+                self.restores.unstage_here(context!(self), &mut self.shards, log, stage);
             }
             for (mark, hashed) in hashes {
                 let done = self.sql.verify.on_own_hash(context!(self), log, mark, hashed);

@@ -312,7 +312,12 @@ impl Node {
                         self.on_shard_reply(id, Reply::Failed(error));
                     }
                 }
-                SqlKind::Restore(upload) => self.restore(id, log, upload, deadline),
+                SqlKind::Restore(upload) => {
+                    match self.restores.restore(self.now, &self.shards, id, log, upload, deadline) {
+                        Ok(()) => self.drive_restores(),
+                        Err(error) => self.on_shard_reply(id, Reply::Failed(error)),
+                    }
+                }
             }
             return;
         }
@@ -720,6 +725,15 @@ impl Node {
                 | SqlKind::Begin
                 | SqlKind::Abandon(_) => self.try_later(id),
             }
+        }
+    }
+
+    /// Advances the restores that are due, and replies to those that have ended.
+    pub(super) fn drive_restores(&mut self) {
+        for log in self.restores.run_restores(context!(self), &mut self.shards) {
+            let done =
+                self.restores.drive_restore(context!(self), &mut self.shards, &self.copies, log);
+            self.complete(done);
         }
     }
 }

@@ -130,7 +130,7 @@ impl Node {
                 &self.copies.reports,
             );
             self.copies.receiver.put_in_order(context!(self), &self.shards);
-            self.sweep_stages();
+            self.restores.sweep_stages(context!(self), &mut self.shards);
             self.tell_of_copies();
             let in_flight = |state: &CopyState| {
                 matches!(state, CopyState::Receiving(_) | CopyState::Lacking(_))
@@ -144,7 +144,7 @@ impl Node {
             &mut self.copies.exports,
         );
         self.copies.exports.run_exports(context!(self), &mut self.shards);
-        self.run_restores();
+        self.drive_restores();
     }
 
     /// Sees to it that this node's copies of a database come to hold everything.
@@ -223,15 +223,21 @@ impl Node {
             CopyMessage::AskUpload { transfer, upload } => {
                 self.copies.exports.on_ask_upload(context!(self), log, (from, transfer), upload);
             }
-            CopyMessage::Stage { stage, upload } => self.on_stage(from, log, stage, upload),
-            CopyMessage::Staged { stage, failed } => self.on_staged(from, log, stage, failed),
-            CopyMessage::Unstage { stage } => self.on_unstage(from, log, stage),
+            CopyMessage::Stage { stage, upload } => {
+                self.restores.on_stage(context!(self), &mut self.shards, from, log, stage, upload)
+            }
+            CopyMessage::Staged { stage, failed } => {
+                self.restores.on_staged(self.now, from, log, stage, failed)
+            }
+            CopyMessage::Unstage { stage } => {
+                self.restores.on_unstage(context!(self), &mut self.shards, from, log, stage)
+            }
             CopyMessage::Preparing { .. }
             | CopyMessage::Offer { .. }
             | CopyMessage::Refused { .. }
             | CopyMessage::Chunk { .. } => {
                 self.copies.receiver.on_message(now, from, log, &message);
-                self.staging_message(from, log, message);
+                self.restores.staging_message(context!(self), &mut self.shards, from, log, message);
             }
         }
     }
@@ -251,13 +257,15 @@ impl Node {
             | CopyAnswer::Finished { .. }
             | CopyAnswer::ReceiveFailed { .. } => {
                 self.copies.receiver.on_answer(now, log, &answer);
-                self.staging_answer(log, answer);
+                self.restores.staging_answer(context!(self), &mut self.shards, log, answer);
             }
             CopyAnswer::RowsChecked { link, result } => self.on_rows_checked(link, log, &result),
             CopyAnswer::Fits { result } => self.on_room(log, result),
             CopyAnswer::Imported { result } => self.on_imported(log, result),
             CopyAnswer::Tidied { live, result } => self.on_tidied(log, live, result),
-            CopyAnswer::Staged { stage, result } => self.own_is_staged(log, stage, result),
+            CopyAnswer::Staged { stage, result } => {
+                self.restores.own_is_staged(context!(self), &mut self.shards, log, stage, result)
+            }
             CopyAnswer::Placed { stage, result } => {
                 if let Some(shard) = self.shards.touch(log) {
                     shard.placed(now, stage, result);
