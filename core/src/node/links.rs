@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 
 use super::context::{context, view};
 use super::persist::Then;
+use super::sql::local_shards;
 use super::sqlite_versions::SqliteVersions;
 use super::{Event, Node, Output, StopReason};
 use crate::configuration::Addresses;
@@ -188,7 +189,7 @@ impl Node {
         self.schedule.mark_dirty();
         self.links.note(gone.peer);
         self.requests_link_down(link);
-        self.sql_link_down(link);
+        self.sql.sql_link_down(context!(self), local_shards!(self), link);
         self.measuring.measuring_link_down(link);
         self.schedule.dial_at(self.now);
         if let Some(addr) = gone.dialed {

@@ -80,6 +80,7 @@ pub use local_peers::{LocalAccess, LocalPeers};
 pub use orders::{CopyOrder, OwnCopy};
 use persist::Then;
 pub use readiness::{NotReady, ReadyFor};
+use sql::local_shards;
 pub use stuck::StuckShard;
 
 /// One node of a cluster. See the crate's documentation for the contract.
@@ -301,7 +302,9 @@ impl Node {
                 self.schedule.dial_at(self.now);
             }
             Input::Command { id, command } => self.on_command(id, command),
-            Input::Sql { id, request } => self.on_sql(id, request),
+            Input::Sql { id, request } => {
+                self.sql.on_sql(context!(self), local_shards!(self), id, request)
+            }
             Input::Engine { log, epoch, answer } => self.on_engine(log, epoch, answer),
             Input::LogRead { log, id, result } => self.on_log_read(log, id, result),
             Input::Copy { log, answer } => self.on_copy_answer(log, answer),
@@ -412,7 +415,15 @@ impl Node {
             }
             Packet::Sql { id, log, transaction, kind, timeout_ms } => {
                 let timeout = Duration::from_millis(timeout_ms.into());
-                self.on_peer_sql((link, peer), id, log, (transaction, kind), timeout);
+                self.sql.on_peer_sql(
+                    context!(self),
+                    local_shards!(self),
+                    (link, peer),
+                    id,
+                    log,
+                    (transaction, kind),
+                    timeout,
+                );
             }
             Packet::Copy { cluster, log, message } => {
                 if Some(cluster) == self.identity.cluster {
@@ -424,7 +435,9 @@ impl Node {
                     self.on_reports(peer, copies);
                 }
             }
-            Packet::SqlReply { id, reply } => self.on_sql_reply(link, id, reply),
+            Packet::SqlReply { id, reply } => {
+                self.sql.on_sql_reply(context!(self), local_shards!(self), link, id, reply)
+            }
             Packet::Verify { log, mark, timeout_ms } => {
                 let timeout = Duration::from_millis(timeout_ms.into());
                 self.sql.verify.on_verify(
@@ -438,7 +451,7 @@ impl Node {
             }
             Packet::Verified { log, mark, hashed } => {
                 let done = self.sql.verify.on_verified((link, peer), log, mark, hashed);
-                self.complete(done);
+                self.sql.complete(context!(self), local_shards!(self), done);
             }
             Packet::Barrier { id, version, scope } => self.on_barrier(link, id, version, &scope),
             Packet::BarrierReached { id } => {

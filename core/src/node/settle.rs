@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use super::context::context;
 use super::persist::LogBatch;
+use super::sql::local_shards;
 use super::{Node, Output, State};
 use crate::ids::LogId;
 use crate::time::Time;
@@ -32,7 +33,7 @@ impl Node {
             self.run_imports();
             self.run_dropped();
             self.run_copies();
-            self.drive_sql();
+            self.sql.drive_sql(context!(self), local_shards!(self));
             self.measuring.drive_measuring(context!(self));
             self.drive_barriers();
         }

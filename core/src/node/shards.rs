@@ -9,6 +9,7 @@ use super::context::{context, view};
 use super::dropped::Dropped;
 use super::links::push_packet;
 use super::persist::{LogBatch, Then};
+use super::sql::local_shards;
 use super::{Event, Node, Output, StopReason, restore};
 use crate::configuration::{
     ConfigCommand, Configuration, CopyStatus, ExecutionMode, MAIN, Reach, ServerStatus, ShardRef,
@@ -244,7 +245,7 @@ impl Node {
             self.shards.timers.remove(&(at, log));
         }
         self.out.push_back(Output::CloseEngine { log });
-        self.sql_shard_gone(log);
+        self.sql.sql_shard_gone(context!(self), &mut self.shards, log);
         self.drop_log(log);
     }
 
@@ -649,10 +650,10 @@ impl Node {
             let at = shard.next_timeout();
             self.shards.set_due(log, at);
             for (id, reply) in replies {
-                self.on_shard_reply(id, reply);
+                self.sql.on_shard_reply(context!(self), local_shards!(self), id, reply);
             }
             if let Some(owner) = owned_by {
-                self.sql_owned_by(log, owner);
+                self.sql.sql_owned_by(view!(self), log, owner);
             }
             if let Some(place) = place {
                 // A full copy on its way would go to the same place.
@@ -664,7 +665,7 @@ impl Node {
             }
             for (mark, hashed) in hashes {
                 let done = self.sql.verify.on_own_hash(context!(self), log, mark, hashed);
-                self.complete(done);
+                self.sql.complete(context!(self), local_shards!(self), done);
             }
         }
         if let Some(cluster) = cluster {

@@ -5,15 +5,18 @@ use std::time::Duration;
 
 use rand_core::Rng as _;
 
-use super::context::{context, view};
-use super::shards::TRY_AGAIN;
+use super::context::{Context, View};
+use super::copies::Copies;
+use super::restore::Restores;
+use super::shards::{Shards, TRY_AGAIN};
 use super::shown::Shown;
 use super::verify::{Completion, Verifications};
-use super::{Node, Output, SqlRequest, State};
+use super::{Output, SqlRequest, State, reach, stuck};
 use crate::configuration::{MAIN, ShardRef};
 use crate::engine::{Position, SqlLimits, Transaction};
 use crate::faults::{self, Fault};
 use crate::ids::{ClusterId, CommandId, LinkId, LogId, NodeId};
+use crate::marks::sometimes;
 use crate::protocol::Protocol;
 use crate::shard::{
     Consistency, Delivery, Read, Reply, RequestId, ShardError, ShardId, SnapshotAccess, SqlKind,
@@ -44,11 +47,11 @@ enum Asker {
 
 /// A transaction on its way.
 #[derive(Clone, Debug)]
-pub(super) struct Pending {
+struct Pending {
     asker: Asker,
-    pub(super) log: LogId,
+    log: LogId,
     transaction: Transaction,
-    pub(super) kind: SqlKind,
+    kind: SqlKind,
     deadline: Time,
     /// Where it is: with the own copy, or over which link; `None`: waiting to be tried.
     with: Option<Where>,
@@ -59,7 +62,7 @@ pub(super) struct Pending {
     /// It was sent, in a session, to somebody of whom nothing was heard since: it may be done.
     doubtful: bool,
     /// Since when too few are in reach for anybody to own it.
-    pub(super) lost_since: Option<Time>,
+    lost_since: Option<Time>,
 }
 
 impl Pending {
@@ -79,27 +82,51 @@ enum Where {
 #[derive(Default, Debug)]
 pub(super) struct Sql {
     last: u64,
-    pub(super) pending: BTreeMap<RequestId, Pending>,
+    pending: BTreeMap<RequestId, Pending>,
     /// Those that wait to be tried, and those that give up, by time.
     waiting: BTreeSet<(Time, RequestId)>,
     pub(super) verify: Verifications,
     pub(super) shown: Shown,
 }
 
+/// The components that execute a request on this node.
+pub(super) struct LocalShards<'a> {
+    pub shards: &'a mut Shards,
+    pub copies: &'a Copies,
+    pub restores: &'a mut Restores,
+}
+
+/// Borrows [`LocalShards`] from a node.
+macro_rules! local_shards {
+    ($node:expr) => {
+        &mut $crate::node::sql::LocalShards {
+            shards: &mut $node.shards,
+            copies: &$node.copies,
+            restores: &mut $node.restores,
+        }
+    };
+}
+
+pub(super) use local_shards;
+
 impl Sql {
     pub(super) fn next(&self) -> Option<Time> {
         let first = self.waiting.first().map(|(at, _)| *at);
         first.into_iter().chain(self.verify.next()).min()
     }
-}
 
-impl Node {
     /// A transaction of this node's own.
-    pub(super) fn on_sql(&mut self, id: CommandId, request: SqlRequest) {
+    pub(super) fn on_sql(
+        &mut self,
+        cx: &mut Context<'_>,
+        local: &mut LocalShards<'_>,
+        id: CommandId,
+        request: SqlRequest,
+    ) {
         let SqlRequest { database, shard, transaction, kind, timeout } = request;
         let as_configured = kind == SqlKind::Read(Consistency::AsConfigured);
-        let of = self.shard_named(&database, shard.as_deref());
-        let resolved = of.and_then(|of| Ok((of, self.resolve(&database, of, kind)?)));
+        let of = shard_named(cx, &database, shard.as_deref());
+        let resolved = of.and_then(|of| Ok((of, self.resolve(cx, &database, of, kind)?)));
         let (of, kind) = match resolved {
             Ok(resolved) => resolved,
             Err(error) => {
@@ -110,18 +137,24 @@ impl Node {
                     }
                     (_, error) => Reply::Failed(error),
                 };
-                self.out.push_back(Output::SqlReply { id, reply, of: None });
+                cx.out.push_back(Output::SqlReply { id, reply, of: None });
                 return;
             }
         };
         let asker = Asker::Own { id, of, as_configured };
-        self.enter(asker, of.log, (transaction, kind), timeout);
+        self.enter(cx, local, asker, of.log, (transaction, kind), timeout);
     }
 
     /// What a read must have seen, where that depends on the configuration.
-    fn resolve(&self, database: &str, of: ShardId, kind: SqlKind) -> Result<SqlKind, ShardError> {
+    fn resolve(
+        &self,
+        cx: &View<'_>,
+        database: &str,
+        of: ShardId,
+        kind: SqlKind,
+    ) -> Result<SqlKind, ShardError> {
         // Of writes, which are most, nothing of that is asked.
-        let shard = || self.document.as_ref().and_then(|document| document.shard_of(of.log));
+        let shard = || cx.document.and_then(|document| document.shard_of(of.log));
         let more = || shard().is_some_and(ShardRef::reads_are_linearizable);
         let consistency = match kind {
             SqlKind::Read(Consistency::AsConfigured) => {
@@ -129,7 +162,7 @@ impl Node {
                     shard().is_some_and(ShardRef::read_your_writes)
                         && !faults::active(Fault::ShownIgnored)
                 };
-                match self.sql.shown.of(of).filter(|_| own()) {
+                match self.shown.of(of).filter(|_| own()) {
                     _ if more() => Consistency::Linearizable,
                     Some(at) => Consistency::AtLeast(at),
                     None => Consistency::Local,
@@ -145,12 +178,12 @@ impl Node {
             }
             // Whoever was handed the file is asked for it.
             SqlKind::Restore(upload) => {
-                let node = self.id();
+                let node = cx.id();
                 return Ok(SqlKind::Restore(Upload { node, ..upload }));
             }
             // A session of a database of the same name that is not there any more, or elsewhere.
             SqlKind::Once(once) | SqlKind::Finish(_, Some(once))
-                if once.log != of.log || self.is_elsewhere(once.cluster) =>
+                if once.log != of.log || is_elsewhere(cx, once.cluster) =>
             {
                 return Err(ShardError::SessionExpired);
             }
@@ -165,70 +198,41 @@ impl Node {
         Ok(SqlKind::Read(consistency))
     }
 
-    fn is_elsewhere(&self, cluster: ClusterId) -> bool {
-        !self.serves(cluster) && !faults::active(Fault::SessionOfAnotherCluster)
-    }
-
-    /// Whether this node serves that cluster: it may when that it belongs to it is not durable yet.
-    fn serves(&self, cluster: ClusterId) -> bool {
-        self.document.as_ref().is_some_and(|document| document.cluster == cluster)
-    }
-
-    fn shard_named(&self, database: &str, shard: Option<&str>) -> Result<ShardId, ShardError> {
-        let document = self.document.as_ref().filter(|_| view!(self).takes_requests());
-        let Some(document) = document else {
-            let reason = match self.state {
-                State::Member | State::Returning => {
-                    "this node has joined, and the configuration has not come yet".to_owned()
-                }
-                state => format!("this node is no member of a cluster: it is {state}"),
-            };
-            return Err(ShardError::Unavailable(reason));
-        };
-        let shard = shard.unwrap_or(MAIN);
-        match (document.databases.contains_key(database), document.shard(database, shard)) {
-            (_, Some(found)) => Ok(ShardId::of(found)),
-            (true, None) => Err(ShardError::UnknownShard {
-                database: database.to_owned(),
-                shard: shard.chars().take(80).collect(),
-            }),
-            (false, None) => {
-                Err(ShardError::UnknownDatabase { name: database.chars().take(80).collect() })
-            }
-        }
-    }
-
     /// A peer passes a transaction on: it is run here or not at all. Only servers of the cluster may.
     pub(super) fn on_peer_sql(
         &mut self,
+        cx: &mut Context<'_>,
+        local: &mut LocalShards<'_>,
         (link, peer): (LinkId, NodeId),
         id: u64,
         log: LogId,
         (transaction, kind): (Transaction, SqlKind),
         timeout: Duration,
     ) {
-        if !view!(self).is_server(peer) {
+        if !cx.is_server(peer) {
             let reply = Reply::Failed(ShardError::NotOwner { owner: None });
-            self.tell(Asker::Peer { link, id }, reply);
+            self.tell(cx, local.shards, Asker::Peer { link, id }, reply);
             return;
         }
-        self.enter(Asker::Peer { link, id }, log, (transaction, kind), timeout);
+        self.enter(cx, local, Asker::Peer { link, id }, log, (transaction, kind), timeout);
     }
 
     fn enter(
         &mut self,
+        cx: &mut Context<'_>,
+        local: &mut LocalShards<'_>,
         asker: Asker,
         log: LogId,
         (transaction, kind): (Transaction, SqlKind),
         timeout: Duration,
     ) {
-        if self.sql.pending.len() >= PENDING_MAX {
-            self.tell(asker, Reply::Failed(ShardError::Busy));
+        if self.pending.len() >= PENDING_MAX {
+            self.tell(cx, local.shards, asker, Reply::Failed(ShardError::Busy));
             return;
         }
-        self.sql.last += 1;
-        let id = RequestId(self.sql.last);
-        let (deadline, next) = (self.now + timeout, self.now);
+        self.last += 1;
+        let id = RequestId(self.last);
+        let (deadline, next) = (cx.now + timeout, cx.now);
         let (with, hint, lost_since, doubtful) = (None, None, None, false);
         let pending = Pending {
             asker,
@@ -242,26 +246,26 @@ impl Node {
             doubtful,
             lost_since,
         };
-        self.sql.pending.insert(id, pending);
-        self.sql.waiting.insert((deadline, id));
-        self.try_sql(id);
+        self.pending.insert(id, pending);
+        self.waiting.insert((deadline, id));
+        self.try_sql(cx, local, id);
     }
 
     /// Gives a transaction to whoever can run it.
-    fn try_sql(&mut self, id: RequestId) {
-        let Some(pending) = self.sql.pending.get(&id) else { return };
+    fn try_sql(&mut self, cx: &mut Context<'_>, local: &mut LocalShards<'_>, id: RequestId) {
+        let Some(pending) = self.pending.get(&id) else { return };
         let (log, kind, deadline) = (pending.log, pending.kind, pending.deadline);
         let transaction = pending.transaction.clone();
         let passed_on = matches!(pending.asker, Asker::Peer { .. });
         let snapshot = pending.snapshot_request();
         let holder = snapshot.and_then(SnapshotRequest::holder);
-        let now = self.now;
-        if let Some(reply) = self.over_for_good(log, kind).filter(|_| !passed_on) {
-            self.settle_sql(id, reply);
+        let now = cx.now;
+        if let Some(reply) = over_for_good(local.shards, log, kind).filter(|_| !passed_on) {
+            self.settle_sql(cx, local.shards, id, reply);
             return;
         }
-        if let Some(error) = self.stuck_error(log, kind) {
-            self.settle_sql(id, Reply::Failed(error));
+        if let Some(error) = stuck::stuck_error(cx, local.shards, local.copies, log, kind) {
+            self.settle_sql(cx, local.shards, id, Reply::Failed(error));
             return;
         }
         // A copy that does not come to what was seen in a while leaves it to others.
@@ -271,18 +275,25 @@ impl Node {
             }
             _ => deadline,
         };
-        if passed_on || holder.map_or_else(|| self.can_run_here(log, kind), |h| h == self.id()) {
+        if passed_on
+            || holder.map_or_else(|| can_run_here(cx, local.shards, log, kind), |h| h == cx.id())
+        {
             self.place(id, Where::Here);
             if let (Some(request), SqlKind::Read(consistency)) = (snapshot, kind) {
                 let read = Read { id, transaction, consistency, snapshot: None, deadline };
-                if let Err(error) = self.serve_snapshot_request(log, request, read) {
-                    self.settle_sql(id, Reply::Failed(error));
+                if let Err(error) = serve_snapshot_request(cx, local.shards, log, request, read) {
+                    self.settle_sql(cx, local.shards, id, Reply::Failed(error));
                 }
                 return;
             }
-            let Some(shard) = self.shards.touch(log) else {
+            let Some(shard) = local.shards.touch(log) else {
                 let owner = None;
-                self.settle_sql(id, Reply::Failed(ShardError::NotOwner { owner }));
+                self.settle_sql(
+                    cx,
+                    local.shards,
+                    id,
+                    Reply::Failed(ShardError::NotOwner { owner }),
+                );
                 return;
             };
             let write = |delivery, transaction| Write { id, transaction, delivery, deadline };
@@ -302,33 +313,30 @@ impl Node {
                     shard.read(now, read);
                 }
                 SqlKind::Compare => {
-                    if let Err(error) = self.sql.verify.compare_copies(
-                        context!(self),
-                        &mut self.shards,
-                        id,
-                        log,
-                        deadline,
-                    ) {
-                        self.on_shard_reply(id, Reply::Failed(error));
+                    if let Err(error) =
+                        self.verify.compare_copies(cx, local.shards, id, log, deadline)
+                    {
+                        self.on_shard_reply(cx, local, id, Reply::Failed(error));
                     }
                 }
                 SqlKind::Restore(upload) => {
-                    match self.restores.restore(self.now, &self.shards, id, log, upload, deadline) {
-                        Ok(()) => self.drive_restores(),
-                        Err(error) => self.on_shard_reply(id, Reply::Failed(error)),
+                    match local.restores.restore(cx.now, local.shards, id, log, upload, deadline) {
+                        Ok(()) => self.drive_restores(cx, local),
+                        Err(error) => self.on_shard_reply(cx, local, id, Reply::Failed(error)),
                     }
                 }
             }
             return;
         }
-        let link =
-            holder.or_else(|| self.whom_to_pass_to(id)).and_then(|node| self.links.usable(node));
+        let link = holder
+            .or_else(|| self.whom_to_pass_to(cx, local.shards, id))
+            .and_then(|node| cx.links.usable(node));
         let Some(link) = link else {
             let lost =
                 |_| transaction_lost("the server that holds its read snapshot is unreachable");
-            match holder.map(lost).or_else(|| self.lost_for_good(id)) {
-                Some(error) => self.settle_sql(id, Reply::Failed(error)),
-                None => self.try_later(id),
+            match holder.map(lost).or_else(|| self.lost_for_good(cx, local.shards, id)) {
+                Some(error) => self.settle_sql(cx, local.shards, id, Reply::Failed(error)),
+                None => self.try_later(cx.now, id),
             }
             return;
         };
@@ -340,106 +348,50 @@ impl Node {
         let bytes = wire::encode_packet(&packet);
         if bytes.len() > PACKET_BYTES_MAX {
             // Whoever asked can ask there: a link that was given this would end.
-            let owner = self.links.all.get(&link).map(|link| link.peer);
-            self.settle_sql(id, Reply::Failed(ShardError::NotOwner { owner }));
+            let owner = cx.links.all.get(&link).map(|link| link.peer);
+            self.settle_sql(cx, local.shards, id, Reply::Failed(ShardError::NotOwner { owner }));
             return;
         }
-        self.out.push_back(Output::Packet { link, bytes: bytes.into() });
-    }
-
-    /// Passes a read that ends with the marker of `request` to the local copy.
-    fn serve_snapshot_request(
-        &mut self,
-        log: LogId,
-        request: SnapshotRequest,
-        mut read: Read,
-    ) -> Result<(), ShardError> {
-        let counts = self.shards.all.values().map(|shard| shard.snapshot_count());
-        if request == SnapshotRequest::Open && counts.sum::<usize>() >= SNAPSHOTS_PER_NODE {
-            return Err(too_many_snapshots(SNAPSHOTS_PER_NODE, "node"));
-        }
-        let holder = self.id();
-        let shard = self.shards.touch(log).ok_or_else(|| match request {
-            SnapshotRequest::Open => ShardError::NotOwner { owner: None },
-            _ => transaction_lost("the copy that held its read snapshot was removed"),
-        })?;
-        read.transaction.statements.pop();
-        read.snapshot = Some(match request {
-            SnapshotRequest::Open => {
-                SnapshotAccess::Open(SnapshotId { holder, key: SnapshotKey(self.rng.next_u64()) })
-            }
-            SnapshotRequest::Read(snapshot) => SnapshotAccess::Existing(snapshot.key),
-            SnapshotRequest::Close(snapshot) => {
-                shard.close_snapshot(self.now, read.id, snapshot.key);
-                return Ok(());
-            }
-        });
-        shard.read(self.now, read);
-        Ok(())
-    }
-
-    /// The answer for an interactive transaction that this node knows to be open nowhere any more. What
-    /// a session may know of it is for the owner to say.
-    fn over_for_good(&self, log: LogId, kind: SqlKind) -> Option<Reply> {
-        let (SqlKind::Step(of) | SqlKind::Finish(of, None) | SqlKind::Abandon(of)) = kind else {
-            return None;
-        };
-        let shard = self.shards.all.get(&log).filter(|shard| shard.is_over(of))?;
-        Some(match kind {
-            SqlKind::Abandon(_) => Reply::Done { at: shard.position(), rows: Vec::new() },
-            _ => Reply::Failed(shard.gone(of)),
-        })
+        cx.out.push_back(Output::Packet { link, bytes: bytes.into() });
     }
 
     /// Nobody waits for what that server does in an interactive transaction. If it does not hear of it,
     /// the transaction ends when nothing has been asked of it for a while.
-    fn abandon_there(&mut self, link: LinkId, log: LogId, of: TransactionId) {
-        self.sql.last += 1;
-        let (id, transaction, kind) = (self.sql.last, Transaction::default(), SqlKind::Abandon(of));
+    fn abandon_there(&mut self, cx: &mut Context<'_>, link: LinkId, log: LogId, of: TransactionId) {
+        self.last += 1;
+        let (id, transaction, kind) = (self.last, Transaction::default(), SqlKind::Abandon(of));
         let timeout_ms = u32::try_from(PATIENCE.as_millis()).unwrap_or(u32::MAX);
-        self.send_packet(link, &Packet::Sql { id, log, transaction, kind, timeout_ms });
+        cx.send_packet(link, &Packet::Sql { id, log, transaction, kind, timeout_ms });
     }
 
     fn place(&mut self, id: RequestId, at: Where) {
-        if let Some(pending) = self.sql.pending.get_mut(&id) {
+        if let Some(pending) = self.pending.get_mut(&id) {
             pending.with = Some(at);
         }
     }
 
-    fn try_later(&mut self, id: RequestId) {
-        let at = self.now + TRY_AGAIN;
-        if let Some(pending) = self.sql.pending.get_mut(&id) {
+    fn try_later(&mut self, now: Time, id: RequestId) {
+        let at = now + TRY_AGAIN;
+        if let Some(pending) = self.pending.get_mut(&id) {
             pending.with = None;
             pending.next = at;
-            self.sql.waiting.insert((at, id));
+            self.waiting.insert((at, id));
         }
-    }
-
-    /// Whether the own copy is the one to ask.
-    fn can_run_here(&self, log: LogId, kind: SqlKind) -> bool {
-        let Some(shard) = self.shards.all.get(&log) else { return false };
-        let document = self.document.as_ref();
-        let me = self.id();
-        if !kind.any_copy_will_do() {
-            return shard.log().is_leader();
-        }
-        let listed = document.and_then(|d| d.shard_of(log));
-        listed.is_some_and(|s| is_online(s, me)) && shard.broken().is_none()
     }
 
     /// The owner, as far as is known; for reads of any copy, any that serves.
-    fn whom_to_pass_to(&self, id: RequestId) -> Option<NodeId> {
-        let pending = self.sql.pending.get(&id)?;
-        let me = self.id();
-        let leader = self.shards.all.get(&pending.log).and_then(|shard| shard.log().leader());
+    fn whom_to_pass_to(&self, cx: &View<'_>, shards: &Shards, id: RequestId) -> Option<NodeId> {
+        let pending = self.pending.get(&id)?;
+        let me = cx.id();
+        let leader = shards.all.get(&pending.log).and_then(|shard| shard.log().leader());
         let known = pending.hint.or(leader).filter(|node| *node != me);
-        let document = self.document.as_ref()?;
+        let document = cx.document?;
         let shard = document.shard_of(pending.log)?;
-        let reached = |node: &NodeId| *node != me && self.links.usable(*node).is_some();
+        let reached = |node: &NodeId| *node != me && cx.links.usable(*node).is_some();
         if pending.kind.any_copy_will_do() {
             let needs_snapshot = pending.snapshot_request().is_some();
             let too_old = |node: &NodeId| {
-                let link = self.links.usable(*node).and_then(|link| self.links.all.get(&link));
+                let link = cx.links.usable(*node).and_then(|link| cx.links.all.get(&link));
                 needs_snapshot && !link.is_some_and(|link| link.speaks(Protocol::SNAPSHOT_READS))
             };
             let servers = shard.servers().map(|(node, _)| node);
@@ -452,60 +404,122 @@ impl Node {
         known.filter(reached).or_else(fit).or_else(any)
     }
 
+    /// What needs the owner is refused as soon as it is clear that there can be none: too few are in
+    /// reach, and have been for longer than an election takes.
+    fn lost_for_good(
+        &mut self,
+        cx: &View<'_>,
+        shards: &Shards,
+        id: RequestId,
+    ) -> Option<ShardError> {
+        let pending = self.pending.get(&id)?;
+        let (log, kind) = (pending.log, pending.kind);
+        let lost = !kind.any_copy_will_do() && reach::is_out_of_reach(cx, shards, log);
+        let (now, patience) = (cx.now, cx.config.timings.election_max * 2);
+        let pending = self.pending.get_mut(&id)?;
+        if !lost {
+            pending.lost_since = None;
+            return None;
+        }
+        let since = *pending.lost_since.get_or_insert(now);
+        (now.since(since) >= patience).then(|| {
+            sometimes!(NobodyInReach);
+            reach::why_nobody(cx, shards, log)
+        })
+    }
+
     /// A copy of this node has answered.
-    pub(super) fn on_shard_reply(&mut self, id: RequestId, reply: Reply) {
-        if self.sql.pending.get(&id).is_some_and(|p| p.with == Some(Where::Here)) {
-            self.on_sql_answer(id, reply);
+    pub(super) fn on_shard_reply(
+        &mut self,
+        cx: &mut Context<'_>,
+        local: &mut LocalShards<'_>,
+        id: RequestId,
+        reply: Reply,
+    ) {
+        if self.pending.get(&id).is_some_and(|p| p.with == Some(Where::Here)) {
+            self.on_sql_answer(cx, local, id, reply);
         }
     }
 
     /// Handles the results of comparisons and restores.
-    pub(super) fn complete(&mut self, done: impl IntoIterator<Item = Completion>) {
+    pub(super) fn complete(
+        &mut self,
+        cx: &mut Context<'_>,
+        local: &mut LocalShards<'_>,
+        done: impl IntoIterator<Item = Completion>,
+    ) {
         for (id, reply) in done {
-            self.on_shard_reply(id, reply);
+            self.on_shard_reply(cx, local, id, reply);
+        }
+    }
+
+    /// Advances the restores that are due, and replies to those that have ended.
+    pub(super) fn drive_restores(&mut self, cx: &mut Context<'_>, local: &mut LocalShards<'_>) {
+        for log in local.restores.run_restores(cx, local.shards) {
+            let done = local.restores.drive_restore(cx, local.shards, local.copies, log);
+            self.complete(cx, local, done);
         }
     }
 
     /// A peer has answered.
-    pub(super) fn on_sql_reply(&mut self, link: LinkId, id: u64, reply: Reply) {
+    pub(super) fn on_sql_reply(
+        &mut self,
+        cx: &mut Context<'_>,
+        local: &mut LocalShards<'_>,
+        link: LinkId,
+        id: u64,
+        reply: Reply,
+    ) {
         let id = RequestId(id);
-        if self.sql.pending.get(&id).is_some_and(|p| p.with == Some(Where::There(link))) {
-            self.on_sql_answer(id, reply);
+        if self.pending.get(&id).is_some_and(|p| p.with == Some(Where::There(link))) {
+            self.on_sql_answer(cx, local, id, reply);
         }
     }
 
-    fn on_sql_answer(&mut self, id: RequestId, reply: Reply) {
-        if self.read_instead(id, &reply) {
+    fn on_sql_answer(
+        &mut self,
+        cx: &mut Context<'_>,
+        local: &mut LocalShards<'_>,
+        id: RequestId,
+        reply: Reply,
+    ) {
+        if self.read_instead(cx, local, id, &reply) {
             return;
         }
-        let Some(pending) = self.sql.pending.get_mut(&id) else { return };
+        let Some(pending) = self.pending.get_mut(&id) else { return };
         let own = matches!(pending.asker, Asker::Own { .. });
         match reply {
             // Nothing ran: there is time to find the owner.
-            Reply::Failed(ShardError::NotOwner { owner }) if own && self.now < pending.deadline => {
+            Reply::Failed(ShardError::NotOwner { owner }) if own && cx.now < pending.deadline => {
                 let told = owner.filter(|node| Some(*node) != pending.hint);
                 pending.hint = owner;
                 match told {
-                    Some(_) => self.try_sql(id),
-                    None => self.try_later(id),
+                    Some(_) => self.try_sql(cx, local, id),
+                    None => self.try_later(cx.now, id),
                 }
             }
             // The session knows what became of it.
             Reply::Failed(ShardError::OutcomeUnknown)
-                if own && pending.kind.once().is_some() && self.now < pending.deadline =>
+                if own && pending.kind.once().is_some() && cx.now < pending.deadline =>
             {
                 pending.doubtful = true;
-                self.try_later(id);
+                self.try_later(cx.now, id);
             }
-            reply => self.settle_sql(id, reply),
+            reply => self.settle_sql(cx, local.shards, id, reply),
         }
     }
 
     /// Reads otherwise, if that may do. Whether it does.
-    fn read_instead(&mut self, id: RequestId, reply: &Reply) -> bool {
-        let Some(pending) = self.sql.pending.get_mut(&id) else { return false };
+    fn read_instead(
+        &mut self,
+        cx: &mut Context<'_>,
+        local: &mut LocalShards<'_>,
+        id: RequestId,
+        reply: &Reply,
+    ) -> bool {
+        let Some(pending) = self.pending.get_mut(&id) else { return false };
         let Reply::Failed(error) = reply else { return false };
-        let Some(consistency) = instead(pending, error).filter(|_| self.now < pending.deadline)
+        let Some(consistency) = instead(pending, error).filter(|_| cx.now < pending.deadline)
         else {
             return false;
         };
@@ -515,15 +529,21 @@ impl Node {
             Asker::Own { of, .. },
         ) = (pending.kind, consistency, pending.asker)
         {
-            self.sql.shown.gave_up(of, at);
+            self.shown.gave_up(of, at);
         }
         pending.kind = SqlKind::Read(consistency);
-        self.try_sql(id);
+        self.try_sql(cx, local, id);
         true
     }
 
-    fn settle_sql(&mut self, id: RequestId, reply: Reply) {
-        let Some(pending) = self.sql.pending.remove(&id) else { return };
+    fn settle_sql(
+        &mut self,
+        cx: &mut Context<'_>,
+        shards: &mut Shards,
+        id: RequestId,
+        reply: Reply,
+    ) {
+        let Some(pending) = self.pending.remove(&id) else { return };
         // That it did not run now says nothing of what became of it before.
         let reply = match reply {
             reply if pending.doubtful && !reply.is_final() => {
@@ -531,75 +551,60 @@ impl Node {
             }
             reply => reply,
         };
-        self.sql.waiting.remove(&(pending.deadline, id));
-        self.sql.waiting.remove(&(pending.next, id));
-        self.tell(pending.asker, reply);
+        self.waiting.remove(&(pending.deadline, id));
+        self.waiting.remove(&(pending.next, id));
+        self.tell(cx, shards, pending.asker, reply);
     }
 
-    fn tell(&mut self, asker: Asker, reply: Reply) {
+    fn tell(&mut self, cx: &mut Context<'_>, shards: &mut Shards, asker: Asker, reply: Reply) {
         match asker {
             Asker::Own { id, of, .. } => {
-                self.sql.shown.answered(of, &reply);
+                self.shown.answered(of, &reply);
                 // Log and database have other meanings in another cluster.
-                let of = Some(of).filter(|of| self.serves(of.cluster));
-                self.out.push_back(Output::SqlReply { id, reply, of });
+                let of = Some(of).filter(|of| serves(cx, of.cluster));
+                cx.out.push_back(Output::SqlReply { id, reply, of });
             }
-            Asker::Peer { link, id } if self.links.all.contains_key(&link) => {
-                self.send_packet(link, &Packet::SqlReply { id, reply });
+            Asker::Peer { link, id } if cx.links.all.contains_key(&link) => {
+                cx.send_packet(link, &Packet::SqlReply { id, reply });
             }
             Asker::Peer { .. } => {
                 if let Reply::Began { transaction } = reply {
                     // Nobody knows of it, and nobody else writes while it is open.
-                    self.undo_unheard(transaction);
+                    self.undo_unheard(cx.now, shards, transaction);
                 }
             }
         }
     }
 
     /// Undoes a transaction that nobody has heard of.
-    fn undo_unheard(&mut self, of: TransactionId) {
-        self.sql.last += 1;
-        let (now, id) = (self.now, RequestId(self.sql.last));
-        if let Some(shard) = self.shards.touch(of.shard.log) {
+    fn undo_unheard(&mut self, now: Time, shards: &mut Shards, of: TransactionId) {
+        self.last += 1;
+        let (now, id) = (now, RequestId(self.last));
+        if let Some(shard) = shards.touch(of.shard.log) {
             shard.abandon(now, id, of);
         }
     }
 
     /// Tries those whose time has come, and gives up those whose time is up.
-    pub(super) fn drive_sql(&mut self) {
-        let now = self.now;
-        let done = self.sql.verify.drive_verify(view!(self), &self.shards);
-        self.complete(done);
-        while let Some((at, id)) = self.sql.waiting.first().copied().filter(|(at, _)| *at <= now) {
-            self.sql.waiting.remove(&(at, id));
-            let Some(pending) = self.sql.pending.get(&id) else { continue };
+    pub(super) fn drive_sql(&mut self, cx: &mut Context<'_>, local: &mut LocalShards<'_>) {
+        let now = cx.now;
+        let done = self.verify.drive_verify(cx, local.shards);
+        self.complete(cx, local, done);
+        while let Some((at, id)) = self.waiting.first().copied().filter(|(at, _)| *at <= now) {
+            self.waiting.remove(&(at, id));
+            let Some(pending) = self.pending.get(&id) else { continue };
             if now >= pending.deadline {
-                self.give_up_sql(id);
+                self.give_up_sql(cx, local.shards, id);
             } else if pending.with.is_none() {
-                self.try_sql(id);
+                self.try_sql(cx, local, id);
             }
         }
     }
 
-    /// Until when a read may go on whose time is up: one that is being run is not begun anew elsewhere, where
-    /// it would take as long. Whoever it was passed to says when it does not run.
-    fn runs_on(&self, id: RequestId, pending: &Pending) -> Option<Time> {
-        let until = pending.deadline + Duration::from_millis(SqlLimits::default().time_ms);
-        let runs = match pending.with {
-            Some(Where::Here) => {
-                self.shards.all.get(&pending.log).is_some_and(|shard| shard.is_reading(id))
-            }
-            Some(Where::There(_)) => true,
-            None => false,
-        };
-        let reads = matches!(pending.kind, SqlKind::Read(_));
-        (reads && runs && self.now < until).then_some(until)
-    }
-
-    fn give_up_sql(&mut self, id: RequestId) {
-        let Some(pending) = self.sql.pending.get(&id) else { return };
-        if let Some(until) = self.runs_on(id, pending) {
-            self.sql.waiting.insert((until, id));
+    fn give_up_sql(&mut self, cx: &mut Context<'_>, shards: &mut Shards, id: RequestId) {
+        let Some(pending) = self.pending.get(&id) else { return };
+        if let Some(until) = runs_on(cx.now, shards, id, pending) {
+            self.waiting.insert((until, id));
             return;
         }
         let error = match (pending.with, pending.kind) {
@@ -608,8 +613,8 @@ impl Node {
             (Some(Where::Here), SqlKind::Read(_)) => ShardError::TimedOut,
             // The own copy gives up by itself, and knows better what has been done.
             (Some(Where::Here), _) => {
-                let at = self.now + TRY_AGAIN * 5;
-                self.sql.waiting.insert((at, id));
+                let at = cx.now + TRY_AGAIN * 5;
+                self.waiting.insert((at, id));
                 return;
             }
             (
@@ -626,19 +631,18 @@ impl Node {
             ) => ShardError::TimedOut,
             (Some(Where::There(link)), SqlKind::Step(of)) => {
                 let log = pending.log;
-                self.abandon_there(link, log, of);
+                self.abandon_there(cx, link, log, of);
                 transaction_lost("the server that has it open did not answer in time")
             }
-            (None, _) => self.why_nobody(pending.log),
+            (None, _) => reach::why_nobody(cx, shards, pending.log),
         };
-        self.settle_sql(id, Reply::Failed(error));
+        self.settle_sql(cx, shards, id, Reply::Failed(error));
     }
 
     /// The database of a shard was dropped: what its copy was asked for is answered by nobody else.
-    pub(super) fn sql_shard_gone(&mut self, log: LogId) {
+    pub(super) fn sql_shard_gone(&mut self, cx: &mut Context<'_>, shards: &mut Shards, log: LogId) {
         let here = |p: &Pending| p.log == log && p.with == Some(Where::Here);
         let left: Vec<(RequestId, SqlKind)> = self
-            .sql
             .pending
             .iter()
             .filter(|(_, pending)| here(pending))
@@ -658,22 +662,22 @@ impl Node {
                     ShardError::Unavailable("its database was dropped".to_owned())
                 }
             };
-            self.settle_sql(id, Reply::Failed(error));
+            self.settle_sql(cx, shards, id, Reply::Failed(error));
         }
     }
 
     /// Somebody owns a shard from now on. What was passed to who did before, who may be stopped for long
     /// and never answer, is passed on, where it may be asked for twice.
-    pub(super) fn sql_owned_by(&mut self, log: LogId, owner: NodeId) {
+    pub(super) fn sql_owned_by(&mut self, cx: &View<'_>, log: LogId, owner: NodeId) {
         let elsewhere = |p: &Pending| match p.with {
             Some(Where::There(link)) if p.log == log && !p.kind.any_copy_will_do() => {
-                self.links.all.get(&link).is_some_and(|held| held.peer != owner)
+                cx.links.all.get(&link).is_some_and(|held| held.peer != owner)
             }
             _ => false,
         };
-        let passed = self.sql.pending.iter().filter(|(_, p)| elsewhere(p)).map(|(id, _)| *id);
+        let passed = self.pending.iter().filter(|(_, p)| elsewhere(p)).map(|(id, _)| *id);
         for id in passed.collect::<Vec<RequestId>>() {
-            let Some(pending) = self.sql.pending.get_mut(&id) else { continue };
+            let Some(pending) = self.pending.get_mut(&id) else { continue };
             match pending.kind {
                 SqlKind::Once(_) | SqlKind::Finish(_, Some(_)) => pending.doubtful = true,
                 SqlKind::Read(_) | SqlKind::OpenSession | SqlKind::Begin | SqlKind::Abandon(_) => {}
@@ -685,16 +689,20 @@ impl Node {
                 | SqlKind::Finish(_, None) => continue,
             }
             pending.hint = Some(owner);
-            self.try_later(id);
+            self.try_later(cx.now, id);
         }
     }
 
     /// What was on its way over a link that is gone: a write may have been done.
-    pub(super) fn sql_link_down(&mut self, link: LinkId) {
-        let done = self.sql.verify.verify_link_down(link);
-        self.complete(done);
+    pub(super) fn sql_link_down(
+        &mut self,
+        cx: &mut Context<'_>,
+        local: &mut LocalShards<'_>,
+        link: LinkId,
+    ) {
+        let done = self.verify.verify_link_down(link);
+        self.complete(cx, local, done);
         let lost: Vec<(RequestId, SqlKind)> = self
-            .sql
             .pending
             .iter()
             .filter(|(_, p)| p.with == Some(Where::There(link)))
@@ -703,37 +711,33 @@ impl Node {
         for (id, kind) in lost {
             match kind {
                 SqlKind::Write | SqlKind::Restore(_) | SqlKind::Finish(_, None) => {
-                    self.settle_sql(id, Reply::Failed(ShardError::OutcomeUnknown));
+                    self.settle_sql(
+                        cx,
+                        local.shards,
+                        id,
+                        Reply::Failed(ShardError::OutcomeUnknown),
+                    );
                 }
                 // What of it was done nobody here knows any more, and nobody will: nothing is asked of
                 // the transaction again.
                 SqlKind::Step(_) => {
                     let error =
                         transaction_lost("the link to the server that has it open is broken");
-                    self.settle_sql(id, Reply::Failed(error));
+                    self.settle_sql(cx, local.shards, id, Reply::Failed(error));
                 }
                 // It is sent again: if it was done, the session knows.
                 SqlKind::Once(_) | SqlKind::Finish(_, Some(_)) => {
-                    if let Some(pending) = self.sql.pending.get_mut(&id) {
+                    if let Some(pending) = self.pending.get_mut(&id) {
                         pending.doubtful = true;
                     }
-                    self.try_later(id);
+                    self.try_later(cx.now, id);
                 }
                 SqlKind::Read(_)
                 | SqlKind::Compare
                 | SqlKind::OpenSession
                 | SqlKind::Begin
-                | SqlKind::Abandon(_) => self.try_later(id),
+                | SqlKind::Abandon(_) => self.try_later(cx.now, id),
             }
-        }
-    }
-
-    /// Advances the restores that are due, and replies to those that have ended.
-    pub(super) fn drive_restores(&mut self) {
-        for log in self.restores.run_restores(context!(self), &mut self.shards) {
-            let done =
-                self.restores.drive_restore(context!(self), &mut self.shards, &self.copies, log);
-            self.complete(done);
         }
     }
 }
@@ -758,4 +762,135 @@ fn transaction_lost(reason: &str) -> ShardError {
 
 fn is_online(shard: ShardRef<'_>, node: NodeId) -> bool {
     shard.shard.copies.get(&node) == Some(&crate::configuration::CopyStatus::Online)
+}
+
+fn is_elsewhere(cx: &View<'_>, cluster: ClusterId) -> bool {
+    !serves(cx, cluster) && !faults::active(Fault::SessionOfAnotherCluster)
+}
+
+/// Whether this node serves that cluster: it may when that it belongs to it is not durable yet.
+fn serves(cx: &View<'_>, cluster: ClusterId) -> bool {
+    cx.document.is_some_and(|document| document.cluster == cluster)
+}
+
+fn shard_named(cx: &View<'_>, database: &str, shard: Option<&str>) -> Result<ShardId, ShardError> {
+    let document = cx.document.filter(|_| cx.takes_requests());
+    let Some(document) = document else {
+        let reason = match cx.state {
+            State::Member | State::Returning => {
+                "this node has joined, and the configuration has not come yet".to_owned()
+            }
+            state => format!("this node is no member of a cluster: it is {state}"),
+        };
+        return Err(ShardError::Unavailable(reason));
+    };
+    let shard = shard.unwrap_or(MAIN);
+    match (document.databases.contains_key(database), document.shard(database, shard)) {
+        (_, Some(found)) => Ok(ShardId::of(found)),
+        (true, None) => Err(ShardError::UnknownShard {
+            database: database.to_owned(),
+            shard: shard.chars().take(80).collect(),
+        }),
+        (false, None) => {
+            Err(ShardError::UnknownDatabase { name: database.chars().take(80).collect() })
+        }
+    }
+}
+
+/// Passes a read that ends with the marker of `request` to the local copy.
+fn serve_snapshot_request(
+    cx: &mut Context<'_>,
+    shards: &mut Shards,
+    log: LogId,
+    request: SnapshotRequest,
+    mut read: Read,
+) -> Result<(), ShardError> {
+    let counts = shards.all.values().map(|shard| shard.snapshot_count());
+    if request == SnapshotRequest::Open && counts.sum::<usize>() >= SNAPSHOTS_PER_NODE {
+        return Err(too_many_snapshots(SNAPSHOTS_PER_NODE, "node"));
+    }
+    let holder = cx.id();
+    let shard = shards.touch(log).ok_or_else(|| match request {
+        SnapshotRequest::Open => ShardError::NotOwner { owner: None },
+        _ => transaction_lost("the copy that held its read snapshot was removed"),
+    })?;
+    read.transaction.statements.pop();
+    read.snapshot = Some(match request {
+        SnapshotRequest::Open => {
+            SnapshotAccess::Open(SnapshotId { holder, key: SnapshotKey(cx.rng.next_u64()) })
+        }
+        SnapshotRequest::Read(snapshot) => SnapshotAccess::Existing(snapshot.key),
+        SnapshotRequest::Close(snapshot) => {
+            shard.close_snapshot(cx.now, read.id, snapshot.key);
+            return Ok(());
+        }
+    });
+    shard.read(cx.now, read);
+    Ok(())
+}
+
+/// The answer for an interactive transaction that this node knows to be open nowhere any more. What
+/// a session may know of it is for the owner to say.
+fn over_for_good(shards: &Shards, log: LogId, kind: SqlKind) -> Option<Reply> {
+    let (SqlKind::Step(of) | SqlKind::Finish(of, None) | SqlKind::Abandon(of)) = kind else {
+        return None;
+    };
+    let shard = shards.all.get(&log).filter(|shard| shard.is_over(of))?;
+    Some(match kind {
+        SqlKind::Abandon(_) => Reply::Done { at: shard.position(), rows: Vec::new() },
+        _ => Reply::Failed(shard.gone(of)),
+    })
+}
+
+/// Whether the own copy is the one to ask.
+fn can_run_here(cx: &View<'_>, shards: &Shards, log: LogId, kind: SqlKind) -> bool {
+    let Some(shard) = shards.all.get(&log) else { return false };
+    let document = cx.document;
+    let me = cx.id();
+    if !kind.any_copy_will_do() {
+        return shard.log().is_leader();
+    }
+    let listed = document.and_then(|d| d.shard_of(log));
+    listed.is_some_and(|s| is_online(s, me)) && shard.broken().is_none()
+}
+
+/// Until when a read may go on whose time is up: one that is being run is not begun anew elsewhere, where
+/// it would take as long. Whoever it was passed to says when it does not run.
+fn runs_on(now: Time, shards: &Shards, id: RequestId, pending: &Pending) -> Option<Time> {
+    let until = pending.deadline + Duration::from_millis(SqlLimits::default().time_ms);
+    let runs = match pending.with {
+        Some(Where::Here) => shards.all.get(&pending.log).is_some_and(|shard| shard.is_reading(id)),
+        Some(Where::There(_)) => true,
+        None => false,
+    };
+    let reads = matches!(pending.kind, SqlKind::Read(_));
+    (reads && runs && now < until).then_some(until)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::DatabaseId;
+    use crate::node::tests::fixture::Fixture;
+
+    #[test]
+    fn a_forwarded_write_has_an_unknown_outcome_when_its_link_closes() {
+        let (mut node, mut sql) = (Fixture::new(), Sql::default());
+        let (mut shards, mut restores) = (Shards::default(), Restores::default());
+        let copies = &Copies::default();
+        let local = &mut LocalShards { shards: &mut shards, copies, restores: &mut restores };
+        let of = ShardId { cluster: ClusterId(1), database: DatabaseId(1), log: LogId(1) };
+        let asker = Asker::Own { id: CommandId(1), of, as_configured: false };
+        let write = (Transaction::default(), SqlKind::Write);
+        sql.enter(&mut node.context(), local, asker, of.log, write, Duration::from_secs(1));
+        sql.place(RequestId(1), Where::There(LinkId(5)));
+        assert!(node.outputs().is_empty());
+
+        sql.sql_link_down(&mut node.context(), local, LinkId(5));
+        let unknown = Reply::Failed(ShardError::OutcomeUnknown);
+        assert!(
+            matches!(&node.outputs()[..], [Output::SqlReply { reply, .. }] if *reply == unknown)
+        );
+        assert_eq!(sql.next(), None);
+    }
 }

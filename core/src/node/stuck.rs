@@ -5,7 +5,9 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::Node;
-use super::context::view;
+use super::context::{View, view};
+use super::copies::Copies;
+use super::shards::Shards;
 use crate::copies::{CopyReport, CopyState};
 use crate::engine::Fault;
 use crate::ids::{Generation, Index, LogId, NodeId};
@@ -77,62 +79,66 @@ impl Node {
         own.generation().filter(|_| own.is_open() || (intact && self.stuck_shard(log).is_some()))
     }
 
-    /// Describes the shard if it is stuck, judging by the latest report of each reachable copy.
-    pub(super) fn stuck_shard(&self, log: LogId) -> Option<StuckShard> {
-        // Runs for every request, so rule out healthy shards before searching the configuration.
-        let suspect = match self.shard(log).filter(|own| own.broken().is_some() || own.is_online())
-        {
-            Some(own) => own.broken().is_some(),
-            None => self
-                .copies
-                .reports
-                .reports_for(log)
-                .any(|(_, report)| entry_failure(report).is_some()),
-        };
-        let shard = self.document.as_ref().filter(|_| suspect)?.shard_of(log)?;
-        let me = self.id();
-        let (reachable, unreachable): (Vec<NodeId>, Vec<NodeId>) = (shard.shard.copies.keys())
-            .partition(|node| **node == me || self.links.usable(**node).is_some());
-        let reports = reachable
-            .into_iter()
-            .map(|node| Some((node, self.copies.report_of(view!(self), &self.shards, log, node)?)));
-        let reports: Vec<(NodeId, CopyReport)> = reports.collect::<Option<_>>()?;
-        let (node, applied, reason) = reports
-            .iter()
-            .filter_map(|(node, report)| Some((*node, report.applied, entry_failure(report)?)))
-            .max_by_key(|(node, applied, _)| (*applied, *node == me))?;
-        let may_advance = |(_, report): &(NodeId, CopyReport)| match report.state {
-            CopyState::Lacking(_) => false,
-            // An empty copy may never be deployed, and cannot repair the others.
-            CopyState::Whole => report.applied > Index::ZERO,
-            CopyState::Opening | CopyState::Receiving(_) => true,
-        };
-        if reports.iter().any(may_advance) {
-            return None;
-        }
-        let own = self.shard(log).filter(|_| node == me);
-        Some(StuckShard {
-            database: shard.database_name.to_owned(),
-            shard: shard.name.to_owned(),
-            server: shard.document.name_of(node),
-            applied,
-            reason: reason.to_owned(),
-            unapplied_write_entries: own.and_then(Shard::unapplied_write_entries),
-            unreachable: unreachable.into_iter().map(|node| shard.document.name_of(node)).collect(),
-        })
-    }
-
     pub(super) fn stuck_shards(&self) -> Vec<StuckShard> {
         let shards = self.document.iter().flat_map(|document| document.shards());
         shards.filter_map(|shard| self.stuck_shard(shard.shard.log)).collect()
     }
 
-    /// The error for a new read or write on a stuck shard, which would otherwise time out.
-    pub(super) fn stuck_error(&self, log: LogId, kind: SqlKind) -> Option<ShardError> {
-        use SqlKind::{Begin, Once, OpenSession, Read, Write};
-        if !matches!(kind, Read(_) | Write | Once(_) | OpenSession | Begin) {
-            return None;
-        }
-        self.stuck_shard(log).map(|stuck| ShardError::Unavailable(stuck.to_string()))
+    pub(super) fn stuck_shard(&self, log: LogId) -> Option<StuckShard> {
+        stuck_shard(view!(self), &self.shards, &self.copies, log)
     }
+}
+
+/// Describes the shard if it is stuck, judging by the latest report of each reachable copy.
+fn stuck_shard(cx: &View<'_>, shards: &Shards, copies: &Copies, log: LogId) -> Option<StuckShard> {
+    // Runs for every request, so rule out healthy shards before searching the configuration.
+    let suspect = match shards.shard(log).filter(|own| own.broken().is_some() || own.is_online()) {
+        Some(own) => own.broken().is_some(),
+        None => copies.reports.reports_for(log).any(|(_, report)| entry_failure(report).is_some()),
+    };
+    let shard = cx.document.filter(|_| suspect)?.shard_of(log)?;
+    let me = cx.id();
+    let (reachable, unreachable): (Vec<NodeId>, Vec<NodeId>) = (shard.shard.copies.keys())
+        .partition(|node| **node == me || cx.links.usable(**node).is_some());
+    let reports =
+        reachable.into_iter().map(|node| Some((node, copies.report_of(cx, shards, log, node)?)));
+    let reports: Vec<(NodeId, CopyReport)> = reports.collect::<Option<_>>()?;
+    let (node, applied, reason) = reports
+        .iter()
+        .filter_map(|(node, report)| Some((*node, report.applied, entry_failure(report)?)))
+        .max_by_key(|(node, applied, _)| (*applied, *node == me))?;
+    let may_advance = |(_, report): &(NodeId, CopyReport)| match report.state {
+        CopyState::Lacking(_) => false,
+        // An empty copy may never be deployed, and cannot repair the others.
+        CopyState::Whole => report.applied > Index::ZERO,
+        CopyState::Opening | CopyState::Receiving(_) => true,
+    };
+    if reports.iter().any(may_advance) {
+        return None;
+    }
+    let own = shards.shard(log).filter(|_| node == me);
+    Some(StuckShard {
+        database: shard.database_name.to_owned(),
+        shard: shard.name.to_owned(),
+        server: shard.document.name_of(node),
+        applied,
+        reason: reason.to_owned(),
+        unapplied_write_entries: own.and_then(Shard::unapplied_write_entries),
+        unreachable: unreachable.into_iter().map(|node| shard.document.name_of(node)).collect(),
+    })
+}
+
+/// The error for a new read or write on a stuck shard, which would otherwise time out.
+pub(super) fn stuck_error(
+    cx: &View<'_>,
+    shards: &Shards,
+    copies: &Copies,
+    log: LogId,
+    kind: SqlKind,
+) -> Option<ShardError> {
+    use SqlKind::{Begin, Once, OpenSession, Read, Write};
+    if !matches!(kind, Read(_) | Write | Once(_) | OpenSession | Begin) {
+        return None;
+    }
+    stuck_shard(cx, shards, copies, log).map(|stuck| ShardError::Unavailable(stuck.to_string()))
 }

@@ -13,6 +13,7 @@ use self::donor::Exports;
 use self::receiver::Receiver;
 use super::context::{Context, View, context, view};
 use super::shards::Shards;
+use super::sql::local_shards;
 use super::{Node, SyncStart};
 use crate::configuration::{ConfigCommand, CopyStatus, Rejection, ShardRef};
 use crate::copies::{CopyAnswer, CopyMessage, CopyReport, CopyState};
@@ -144,7 +145,7 @@ impl Node {
             &mut self.copies.exports,
         );
         self.copies.exports.run_exports(context!(self), &mut self.shards);
-        self.drive_restores();
+        self.sql.drive_restores(context!(self), local_shards!(self));
     }
 
     /// Sees to it that this node's copies of a database come to hold everything.
