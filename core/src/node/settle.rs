@@ -31,7 +31,7 @@ impl Node {
         if !self.stopped {
             self.run_shards();
             self.run_imports();
-            self.run_dropped();
+            self.shards.dropped.run_dropped(context!(self));
             self.run_copies();
             self.sql.drive_sql(context!(self), local_shards!(self));
             self.measuring.drive_measuring(context!(self));
@@ -217,7 +217,7 @@ impl Node {
     fn earliest(&self) -> Time {
         let sooner = |due: Time, next: Option<Time>| next.map_or(due, |at| due.min(at));
         let mut due = sooner(self.schedule.cluster_due(), self.next_import());
-        due = sooner(due, self.next_dropped());
+        due = sooner(due, self.shards.dropped.next_dropped());
         due = sooner(due, self.shards.next());
         due = sooner(due, self.sql.next());
         due = sooner(due, self.restores.next());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::bringing::{Import, is_unbegun};
 use super::context::{context, view};
-use super::dropped::Dropped;
+use super::dropped::DroppedLogs;
 use super::links::push_packet;
 use super::persist::{LogBatch, Then};
 use super::sql::local_shards;
@@ -49,7 +49,7 @@ pub(super) struct Shards {
     /// Shards to which something has happened with this input.
     touched: Touched,
     /// Logs of databases that were dropped, until their files are put away.
-    pub(super) dropped: BTreeMap<LogId, Dropped>,
+    pub(super) dropped: DroppedLogs,
     /// Duties that were asked for, and when.
     asked: BTreeMap<Duty, Time>,
     /// The last one about a copy of each shard: when, and by which version of the shard's copies.
