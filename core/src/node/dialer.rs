@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::context::context;
-use super::{DialError, Event, Node, Output, State};
+use super::context::{Context, View};
+use super::discovery::Discovery;
+use super::{DialError, Event, Output, State};
 use crate::ids::NodeId;
 use crate::time::Time;
 
@@ -188,56 +189,63 @@ impl Dialer {
     pub(super) fn was_refused(&self, now: Time) -> bool {
         self.targets.values().any(|t| t.refused.is_some_and(|at| now.since(at) < REFUSAL))
     }
-}
 
-impl Node {
     /// Wants a link to `addr`, where `node` is said to be by somebody who knows. Dials if none is
     /// there and it is time.
-    pub(super) fn want(&mut self, addr: SocketAddr, node: Option<NodeId>) {
-        self.want_on(Word::Member, addr, node);
+    pub(super) fn want(&mut self, cx: &mut Context<'_>, addr: SocketAddr, node: Option<NodeId>) {
+        self.want_on(cx, Word::Member, addr, node);
     }
 
-    fn want_on(&mut self, word: Word, addr: SocketAddr, node: Option<NodeId>) {
-        let now = self.now;
-        let due = self.dialer.due(now, addr).is_some() && self.dialer.has_room(word);
-        if due && self.is_missing(addr, node) {
-            self.dialer.begin(now, addr, word);
-            self.out.push_back(Output::Dial { addr });
+    fn want_on(
+        &mut self,
+        cx: &mut Context<'_>,
+        word: Word,
+        addr: SocketAddr,
+        node: Option<NodeId>,
+    ) {
+        let now = cx.now;
+        let due = self.due(now, addr).is_some() && self.has_room(word);
+        if due && self.is_missing(cx, addr, node) {
+            self.begin(now, addr, word);
+            cx.out.push_back(Output::Dial { addr });
         }
     }
 
     /// Whether somebody may be at `addr`, where `node` is said to be, to whom there is no link.
-    fn is_missing(&self, addr: SocketAddr, node: Option<NodeId>) -> bool {
-        if addr == self.config.addresses.node || addr.port() == 0 {
+    fn is_missing(&self, cx: &View<'_>, addr: SocketAddr, node: Option<NodeId>) -> bool {
+        if addr == cx.config.addresses.node || addr.port() == 0 {
             return false;
         }
-        let linked = |peer: NodeId| self.links.any(peer);
-        let known = self.dialer.targets.get(&addr);
+        let linked = |peer: NodeId| cx.links.any(peer);
+        let known = self.targets.get(&addr);
         let there = node.or(known.and_then(|t| t.node));
-        if there.is_some_and(linked) || there == Some(self.id()) {
+        if there.is_some_and(linked) || there == Some(cx.id()) {
             return false;
         }
         // Whoever is sought there, somebody else is: a wiped disk under a new name, say.
-        let mut usable = self.links.all.values().filter(|link| link.usable());
+        let mut usable = cx.links.all.values().filter(|link| link.usable());
         !usable.any(|l| l.hello.as_ref().is_some_and(|h| h.addresses.node == addr))
     }
 
     /// Whether the member list names an address that has not had its turn yet.
-    pub(super) fn has_untried_seeds(&self) -> bool {
-        let moment = self.config.timings.redial;
-        let mut seeds = self.config.seeds.iter();
-        seeds.any(|seed| {
-            !self.dialer.was_tried(self.now, *seed, moment) && self.is_missing(*seed, None)
-        })
+    pub(super) fn has_untried_seeds(&self, cx: &View<'_>) -> bool {
+        let moment = cx.config.timings.redial;
+        let mut seeds = cx.config.seeds.iter();
+        seeds.any(|seed| !self.was_tried(cx.now, *seed, moment) && self.is_missing(cx, *seed, None))
     }
 
-    pub(super) fn on_dial_failed(&mut self, addr: SocketAddr, error: DialError) {
-        let (now, first) = (self.now, self.config.timings.redial);
-        let slow = self.state == State::Member;
-        let spread = context!(self).random(first / 2);
-        let listed = u32::try_from(self.config.seeds.len()).unwrap_or(u32::MAX);
-        let known = self.dialer.target(addr).dialing == Some(Word::Member);
-        let target = self.dialer.answered(addr);
+    pub(super) fn on_dial_failed(
+        &mut self,
+        cx: &mut Context<'_>,
+        addr: SocketAddr,
+        error: DialError,
+    ) {
+        let (now, first) = (cx.now, cx.config.timings.redial);
+        let slow = cx.state == State::Member;
+        let spread = cx.random(first / 2);
+        let listed = u32::try_from(cx.config.seeds.len()).unwrap_or(u32::MAX);
+        let known = self.target(addr).dialing == Some(Word::Member);
+        let target = self.answered(addr);
         let wait = if target.wait.is_zero() { first } else { target.wait * 2 };
         let most = if slow { first * 8 } else { first * 4 };
         let most = match known || target.node.is_some() {
@@ -257,76 +265,98 @@ impl Node {
                 target.refused = Some(now);
                 target.wait = first * 8;
                 target.next = now + target.wait + spread;
-                self.counters.refused += 1;
-                self.out.push_back(Output::Event(Event::Refused { peer: addr }));
+                cx.counters.refused += 1;
+                cx.out.push_back(Output::Event(Event::Refused { peer: addr }));
             }
         }
     }
 
-    pub(super) fn on_peer_refused(&mut self, from: SocketAddr) {
-        self.counters.refused += 1;
-        let now = self.now;
-        self.dialer.refused_peers.retain(|_, at| now.since(*at) < REFUSAL);
-        if self.dialer.refused_peers.len() < 64 {
-            self.dialer.refused_peers.insert(from, now);
+    pub(super) fn on_peer_refused(&mut self, cx: &mut Context<'_>, from: SocketAddr) {
+        cx.counters.refused += 1;
+        let now = cx.now;
+        self.refused_peers.retain(|_, at| now.since(*at) < REFUSAL);
+        if self.refused_peers.len() < 64 {
+            self.refused_peers.insert(from, now);
         }
-        self.out.push_back(Output::Event(Event::Refused { peer: from }));
+        cx.out.push_back(Output::Event(Event::Refused { peer: from }));
     }
 
     /// Dials whoever should be linked and is not: the surest first, then whoever has waited longest. Whether
     /// there is anybody, also if it is not time yet.
-    pub(super) fn dial_missing(&mut self) -> bool {
-        if !self.identity.started() {
+    pub(super) fn dial_missing(&mut self, cx: &mut Context<'_>, discovery: &Discovery) -> bool {
+        if !cx.identity.started() {
             return true;
         }
-        let now = self.now;
+        let now = cx.now;
         let due = |(addr, (word, node))| {
             // Of addresses that are as good as each other the lowest ports first: of a range, every
             // host's usual one before the others.
-            self.dialer.due(now, addr).map(|since| (word, since, addr.port(), addr, node))
+            self.due(now, addr).map(|since| (word, since, addr.port(), addr, node))
         };
-        let wanted = self.wanted();
-        let missing = wanted.iter().any(|(addr, (_, node))| self.is_missing(*addr, *node));
+        let wanted = wanted(cx, discovery);
+        let missing = wanted.iter().any(|(addr, (_, node))| self.is_missing(cx, *addr, *node));
         let mut due: Vec<_> = wanted.into_iter().filter_map(due).collect();
         due.sort_unstable();
         for (word, _, _, addr, node) in due {
-            self.want_on(word, addr, node);
+            self.want_on(cx, word, addr, node);
         }
         missing
     }
+}
 
-    fn wanted(&self) -> Wanted {
-        let me = self.id();
-        let mut wanted = Wanted::new();
-        if let Some(document) = &self.document {
-            for (node, server) in document.servers.iter().filter(|(id, _)| **id != me) {
-                wanted.insert(server.addresses.node, (Word::Member, Some(*node)));
-            }
+fn wanted(cx: &View<'_>, discovery: &Discovery) -> Wanted {
+    let me = cx.id();
+    let mut wanted = Wanted::new();
+    if let Some(document) = cx.document {
+        for (node, server) in document.servers.iter().filter(|(id, _)| **id != me) {
+            wanted.insert(server.addresses.node, (Word::Member, Some(*node)));
         }
-        let mut add = |word: Word, addr: SocketAddr, node: Option<NodeId>| {
-            let known = wanted.entry(addr).or_insert((word, node));
-            known.0 = known.0.min(word);
+    }
+    let mut add = |word: Word, addr: SocketAddr, node: Option<NodeId>| {
+        let known = wanted.entry(addr).or_insert((word, node));
+        known.0 = known.0.min(word);
+    };
+    for (node, sighting) in discovery.worth_dialing(cx.identity.cluster) {
+        add(Word::Datagram, sighting, Some(node));
+    }
+    for seed in &cx.config.seeds {
+        add(Word::List, *seed, None);
+    }
+    // Who runs on a copy of this directory, if anybody does, settles with this one who goes on.
+    let listed = cx.document.and_then(|document| document.servers.get(&me));
+    if let Some(server) = listed {
+        add(Word::Member, server.addresses.node, None);
+    }
+    if let Some(twin) = discovery.twin {
+        add(Word::Datagram, twin, None);
+    }
+    // A coordinator that somebody has named, when none is known otherwise.
+    for (_, info) in cx.links.peers().values() {
+        if let Some((node, addr)) = info.coordinator {
+            add(Word::Member, addr, Some(node));
+        }
+    }
+    wanted
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::tests::fixture::Fixture;
+
+    #[test]
+    fn a_failed_seed_is_dialed_again_after_a_backoff() {
+        let (mut node, mut dialer) = (Fixture::new(), Dialer::default());
+        let seed = SocketAddr::from(([10, 0, 0, 2], 2434));
+        node.config.seeds = vec![seed];
+        let dials = |dialer: &mut Dialer, node: &mut Fixture| {
+            dialer.dial_missing(&mut node.context(), &Discovery::default());
+            node.outputs().len()
         };
-        for (node, sighting) in self.discovery.worth_dialing(self.identity.cluster) {
-            add(Word::Datagram, sighting, Some(node));
-        }
-        for seed in &self.config.seeds {
-            add(Word::List, *seed, None);
-        }
-        // Who runs on a copy of this directory, if anybody does, settles with this one who goes on.
-        let listed = self.document.as_ref().and_then(|document| document.servers.get(&me));
-        if let Some(server) = listed {
-            add(Word::Member, server.addresses.node, None);
-        }
-        if let Some(twin) = self.discovery.twin {
-            add(Word::Datagram, twin, None);
-        }
-        // A coordinator that somebody has named, when none is known otherwise.
-        for (_, info) in self.links.peers().values() {
-            if let Some((node, addr)) = info.coordinator {
-                add(Word::Member, addr, Some(node));
-            }
-        }
-        wanted
+        assert_eq!(dials(&mut dialer, &mut node), 1);
+        dialer.on_dial_failed(&mut node.context(), seed, DialError::Unreachable);
+        assert_eq!(dials(&mut dialer, &mut node), 0);
+        node.now = node.now + node.config.timings.redial * 2;
+        assert_eq!(dials(&mut dialer, &mut node), 1);
     }
 }

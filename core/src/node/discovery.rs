@@ -212,7 +212,7 @@ impl Node {
         let mut links = self.links.all.values();
         let silent = links.any(|l| !peers.contains_key(&l.peer) && now.since(l.up) <= patience);
         // The member list may name more addresses than are dialled at once.
-        let untried = self.has_untried_seeds();
+        let untried = self.dialer.has_untried_seeds(view!(self));
         if (unmet || silent || untried) && waited < patience * 2 {
             return;
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::context::view;
+use super::context::{context, view};
 use super::persist::Then;
 use super::{Event, Node, Output, State};
 use crate::configuration::{self, ConfigCommand, OperatorChange, Rejection};
@@ -291,7 +291,7 @@ impl Node {
                 self.joining.next = self.now + soon.min(retry);
                 self.joining.unled = unled.saturating_add(1);
                 if let Some((node, addr)) = coordinator.filter(|(node, _)| *node != from) {
-                    self.want(addr, Some(node));
+                    self.dialer.want(context!(self), addr, Some(node));
                     if self.links.usable(node).is_some() {
                         self.joining.next = self.now;
                     }

@@ -289,8 +289,10 @@ impl Node {
                 self.on_link_up(link, peer, dialed, same_host)
             }
             Input::LinkDown { link } => self.on_link_down(link),
-            Input::DialFailed { addr, error } => self.on_dial_failed(addr, error),
-            Input::PeerRefused { from } => self.on_peer_refused(from),
+            Input::DialFailed { addr, error } => {
+                self.dialer.on_dial_failed(context!(self), addr, error)
+            }
+            Input::PeerRefused { from } => self.dialer.on_peer_refused(context!(self), from),
             Input::Packet { link, bytes } => self.on_packet(link, &bytes),
             Input::Persisted { id } => self.on_persisted(id),
             Input::StorageFailed { reason } => self.stop(StopReason::StorageFailed(reason)),

@@ -107,7 +107,7 @@ impl Node {
             self.announce();
         }
         if self.schedule.dial_is_due() {
-            let missing = self.dial_missing();
+            let missing = self.dialer.dial_missing(context!(self), &self.discovery);
             // Whatever may part a member from somebody has it look at once.
             let rests = self.state == State::Member && !missing;
             self.schedule.dial_at(now + self.config.timings.redial * if rests { 10 } else { 1 });

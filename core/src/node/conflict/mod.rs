@@ -22,8 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use thiserror::Error;
 
-pub(super) use self::inspection::Inspections;
-pub(super) use self::resolver::{MergePlan, Resolver};
+use super::context::context;
 use super::merge::Other;
 use super::{ArchivedShard, CommandError, Node, Output, State, StopReason};
 use crate::configuration::{
@@ -35,6 +34,9 @@ use crate::engine::Fault;
 use crate::ids::{ClusterId, ConfigVersion, Index, LinkId, LogId, NodeId};
 use crate::protocol::Protocol;
 use crate::wire::{ClusterSummary, Content, DatabaseSummary, MergeMessage, MergeMode, Packet};
+
+pub(super) use self::inspection::Inspections;
+pub(super) use self::resolver::{MergePlan, Resolver};
 
 /// Why a merge that an operator requested did not happen. No database was archived.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -337,7 +339,7 @@ impl Node {
         if self.send_merge(node, MergeMessage::Inspect { id, names, check_rows }) {
             self.merge.resolver.on_sent(now, cluster, id, other.version);
         } else if self.links.usable(node).is_none() {
-            self.want(address, Some(node));
+            self.dialer.want(context!(self), address, Some(node));
         }
     }
 
