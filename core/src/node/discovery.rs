@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::context::{context, view};
+use super::context::{Context, View, view};
+use super::dialer::Dialer;
 use super::persist::Then;
 use super::{BootstrapBlocker, Node, Output, State};
 use crate::configuration::{ConfigCommand, Role};
@@ -44,6 +45,8 @@ pub(super) struct Discovery {
     last_answer: Option<Time>,
     /// Where somebody announced itself by this node's id, last.
     pub(super) twin: Option<SocketAddr>,
+    /// The first entries of a new cluster, until they are durable.
+    founding: Option<RecoveredLog>,
 }
 
 impl Discovery {
@@ -87,145 +90,122 @@ impl Discovery {
         let seen = seen.or_insert(Sighting { address, cluster, first: now, at: now });
         (seen.address, seen.cluster, seen.at) = (address, cluster, now);
     }
-}
 
-impl Node {
-    pub(super) fn announce(&mut self) {
-        let seeking = view!(self).is_seeking();
-        let timings = &self.config.timings;
+    pub(super) fn announce(&mut self, cx: &mut Context<'_>) {
+        let seeking = cx.is_seeking();
+        let timings = &cx.config.timings;
         let every = if seeking { timings.announce_seeking } else { timings.announce_member };
-        let spread = context!(self).random(every / 4);
-        self.discovery.next_announce = self.now + every + spread;
-        self.send_announce();
+        let spread = cx.random(every / 4);
+        self.next_announce = cx.now + every + spread;
+        send_announce(cx);
     }
 
-    fn send_announce(&mut self) {
-        if !self.config.multicast || !self.identity.started() || self.state == State::Leaving {
-            return;
-        }
-        let mut address = self.config.addresses.node;
-        if self.config.found_where_heard {
-            address.set_ip(Ipv4Addr::UNSPECIFIED.into());
-        }
-        let announce = Announce {
-            group: wire::group_hash(&self.config.group),
-            node: self.id(),
-            cluster: self.identity.known_cluster(),
-            address,
-            seeking: view!(self).is_seeking(),
-        };
-        let bytes = Bytes::from(wire::encode_announce(&announce));
-        self.out.push_back(Output::Datagram { bytes });
-    }
-
-    pub(super) fn on_datagram(&mut self, from: SocketAddr, bytes: &[u8]) {
+    /// Handles an announcement. Returns whether there is a new address to dial.
+    pub(super) fn on_datagram(
+        &mut self,
+        cx: &mut Context<'_>,
+        dialer: &Dialer,
+        from: SocketAddr,
+        bytes: &[u8],
+    ) -> bool {
         let Ok(announce) = wire::decode_announce(bytes) else {
-            self.counters.datagrams_bad += 1;
-            return;
+            cx.counters.datagrams_bad += 1;
+            return false;
         };
-        if announce.group != wire::group_hash(&self.config.group) {
-            self.counters.datagrams_other_group += 1;
-            return;
+        if announce.group != wire::group_hash(&cx.config.group) {
+            cx.counters.datagrams_other_group += 1;
+            return false;
         }
-        if !self.config.multicast {
-            return;
+        if !cx.config.multicast {
+            return false;
         }
         let mut address = announce.address;
         if address.ip().is_unspecified() {
             address.set_ip(from.ip());
         }
-        if announce.node == self.id() {
+        if announce.node == cx.id() {
             // Its own voice come back, or a process on a copy of its directory.
-            if !self.dialer.is_myself(address) {
-                self.discovery.twin = Some(address);
-                self.schedule.dial_at(self.now);
+            let is_other = !dialer.is_myself(address);
+            if is_other {
+                self.twin = Some(address);
             }
-            return;
+            return is_other;
         }
-        self.discovery.see(self.now, &announce, address);
-        if !self.links.any(announce.node) {
-            self.schedule.dial_at(self.now);
-        }
-        let answer = announce.seeking && !view!(self).is_seeking();
+        self.see(cx.now, &announce, address);
+
+        let answer = announce.seeking && !cx.is_seeking();
         let due = self
-            .discovery
             .last_answer
-            .is_none_or(|at| self.now.since(at) >= self.config.timings.announce_seeking / 4);
+            .is_none_or(|at| cx.now.since(at) >= cx.config.timings.announce_seeking / 4);
         if answer && due {
-            self.discovery.last_answer = Some(self.now);
-            self.send_announce();
+            self.last_answer = Some(cx.now);
+            send_announce(cx);
         }
+        !cx.links.any(announce.node)
     }
 
-    /// Why the discovery sources keep this node from bootstrapping, if they do.
-    pub(super) fn bootstrap_blocker(&self) -> Option<BootstrapBlocker> {
-        if self.state != State::Discovering || self.config.seed_sources.is_empty() {
-            return None;
+    /// Whether the search has ended without finding a cluster or a better node to bootstrap one.
+    fn should_bootstrap(&mut self, cx: &View<'_>, dialer: &Dialer) -> bool {
+        if bootstrap_blocker(cx, dialer).is_some() {
+            self.blocked = true;
+            return false;
         }
-        let is_own =
-            |seed: &SocketAddr| *seed == self.config.addresses.node || self.dialer.is_myself(*seed);
-        let is_listed = self.config.seeds.iter().any(is_own);
-        BootstrapBlocker::find(&self.config.seed_sources, !self.links.peers().is_empty(), is_listed)
-    }
-
-    /// Founds a cluster if nobody is there to join and nobody with a smaller id is about to.
-    pub(super) fn maybe_found(&mut self) {
-        if self.bootstrap_blocker().is_some() {
-            self.discovery.blocked = true;
-            return;
-        }
-        if std::mem::take(&mut self.discovery.blocked) {
+        if std::mem::take(&mut self.blocked) {
             // The search starts only now: give the new addresses the full time to answer.
-            self.discovery.begin(self.now);
+            self.begin(cx.now);
         }
-        let (now, timings) = (self.now, &self.config.timings);
-        let waited = now.since(self.discovery.since);
-        if self.state != State::Discovering
-            || !self.identity.started()
-            || waited < timings.found_wait
-        {
-            return;
+        let (now, timings) = (cx.now, &cx.config.timings);
+        let waited = now.since(self.since);
+        if cx.state != State::Discovering || !cx.identity.started() || waited < timings.found_wait {
+            return false;
         }
-        if self.config.join.role == Some(Role::Replica) {
-            return; // The first server of a cluster is necessarily a master.
+        if cx.config.join.role == Some(Role::Replica) {
+            return false; // The first server of a cluster is necessarily a master.
         }
-        if self.identity.brings.is_some() {
-            return; // Some cluster waits for what it brings, and only that.
+        if cx.identity.brings.is_some() {
+            return false; // Some cluster waits for what it brings, and only that.
         }
-        let peers = self.links.peers();
+        let peers = cx.links.peers();
         if peers.values().any(|(_, info)| info.cluster.is_some()) {
-            return; // There is one to join.
+            return false; // There is one to join.
         }
-        if peers.is_empty() && self.dialer.was_refused(now) {
-            return; // Somebody of this group is there, who does not know us or whom we do not.
+        if peers.is_empty() && dialer.was_refused(now) {
+            return false; // Somebody of this group is there, who does not know us or whom we do not.
         }
         // Whoever has been sighted and not linked yet may turn out to be a member: a bounded wait,
         // for a sighting is a hint that anybody can forge.
         let patience = timings.found_wait + timings.defer_wait;
-        let unmet = self.discovery.sightings.iter().any(|(node, s)| {
+        let unmet = self.sightings.iter().any(|(node, s)| {
             !peers.contains_key(node)
                 && now.since(s.at) <= timings.found_wait
                 && now.since(s.first) <= patience
-                && !self.dialer.has_failed(s.address)
+                && !dialer.has_failed(s.address)
         });
         // A link that is up and silent: the disk at one of its ends is slow.
-        let mut links = self.links.all.values();
+        let mut links = cx.links.all.values();
         let silent = links.any(|l| !peers.contains_key(&l.peer) && now.since(l.up) <= patience);
         // The member list may name more addresses than are dialled at once.
-        let untried = self.dialer.has_untried_seeds(view!(self));
+        let untried = dialer.has_untried_seeds(cx);
         if (unmet || silent || untried) && waited < patience * 2 {
-            return;
+            return false;
         }
         // All of them are without a cluster, or about to have one: see above.
         let seekers = peers.keys().copied();
-        let smaller: Vec<NodeId> = seekers.filter(|id| *id < self.identity.node).collect();
+        let smaller: Vec<NodeId> = seekers.filter(|id| *id < cx.identity.node).collect();
         let defer = timings.defer_wait;
         let mut waits = false;
         for node in smaller {
-            let until = self.discovery.deferred.entry(node).or_insert(now + defer);
+            let until = self.deferred.entry(node).or_insert(now + defer);
             waits |= now < *until;
         }
-        if !waits {
+        !waits
+    }
+}
+
+impl Node {
+    /// Founds a cluster if nobody is there to join and nobody with a smaller id is about to.
+    pub(super) fn maybe_found(&mut self) {
+        if self.discovery.should_bootstrap(view!(self), &self.dialer) {
             self.found();
         }
     }
@@ -254,7 +234,7 @@ impl Node {
         // Last, so that a directory that knows its cluster knows the cluster's first entries too.
         self.persist.push(self.identity.storage_op(), Some(Then::Founded));
         let recovered = RecoveredLog { hard_state: state, entries, ..RecoveredLog::default() };
-        self.founding = Some(recovered);
+        self.discovery.founding = Some(recovered);
         if faults::active(Fault::FounderDoesNotPersist) {
             self.on_founded();
         }
@@ -262,10 +242,56 @@ impl Node {
 
     /// The founding is durable: from here on the cluster exists.
     pub(super) fn on_founded(&mut self) {
-        let Some(recovered) = self.founding.take() else { return };
+        let Some(recovered) = self.discovery.founding.take() else { return };
         self.identity.mark_cluster_durable();
         self.open_log(recovered);
         self.set_state(State::Member);
         self.discovery.announce_soon(self.now);
+    }
+}
+
+fn send_announce(cx: &mut Context<'_>) {
+    if !cx.config.multicast || !cx.identity.started() || cx.state == State::Leaving {
+        return;
+    }
+    let mut address = cx.config.addresses.node;
+    if cx.config.found_where_heard {
+        address.set_ip(Ipv4Addr::UNSPECIFIED.into());
+    }
+    let announce = Announce {
+        group: wire::group_hash(&cx.config.group),
+        node: cx.id(),
+        cluster: cx.identity.known_cluster(),
+        address,
+        seeking: cx.is_seeking(),
+    };
+    let bytes = Bytes::from(wire::encode_announce(&announce));
+    cx.out.push_back(Output::Datagram { bytes });
+}
+
+/// Why the discovery sources keep this node from bootstrapping, if they do.
+pub(super) fn bootstrap_blocker(cx: &View<'_>, dialer: &Dialer) -> Option<BootstrapBlocker> {
+    if cx.state != State::Discovering || cx.config.seed_sources.is_empty() {
+        return None;
+    }
+    let is_own = |seed: &SocketAddr| *seed == cx.config.addresses.node || dialer.is_myself(*seed);
+    let is_listed = cx.config.seeds.iter().any(is_own);
+    BootstrapBlocker::find(&cx.config.seed_sources, !cx.links.peers().is_empty(), is_listed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::tests::fixture::Fixture;
+
+    #[test]
+    fn a_lone_node_bootstraps_after_the_wait_unless_it_is_a_replica() {
+        let (mut node, mut discovery, dialer) =
+            (Fixture::new(), Discovery::default(), Dialer::default());
+        assert!(!discovery.should_bootstrap(&node.context(), &dialer));
+        node.now = discovery.decision(node.config.timings.found_wait);
+        assert!(discovery.should_bootstrap(&node.context(), &dialer));
+        node.config.join.role = Some(Role::Replica);
+        assert!(!discovery.should_bootstrap(&node.context(), &dialer));
     }
 }

@@ -99,7 +99,6 @@ pub struct Node {
     persist: persist::Persist,
 
     raft: Option<Raft>,
-    founding: Option<RecoveredLog>,
     document: Option<Arc<Configuration>>,
     /// What others have sent it of theirs: see `present`.
     told: Option<Arc<Configuration>>,
@@ -147,7 +146,7 @@ impl Node {
             state: if member { State::Returning } else { State::Discovering },
             persist: persist::Persist::default(),
             raft: None,
-            founding: None,
+
             document: None,
             told: None,
             reported: report::Reported::default(),
@@ -284,7 +283,11 @@ impl Node {
         }
         match input {
             Input::Timer => {}
-            Input::Datagram { from, bytes } => self.on_datagram(from, &bytes),
+            Input::Datagram { from, bytes } => {
+                if self.discovery.on_datagram(context!(self), &self.dialer, from, &bytes) {
+                    self.schedule.dial_at(self.now);
+                }
+            }
             Input::LinkUp { link, peer, dialed, same_host } => {
                 self.on_link_up(link, peer, dialed, same_host)
             }

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::context::view;
+use super::discovery;
 use super::{Event, NoQuorum, Node, Output, State, Status};
 use crate::configuration::{Rejection, ServerStatus};
 use crate::ids::{ClusterId, ConfigVersion, Index, LinkId, LogId, NodeId};
@@ -246,7 +247,7 @@ impl Node {
             unreachable: self.unreachable_servers(),
             refused: self.dialer.refused(now),
             seed_sources: self.config.seed_sources.clone(),
-            bootstrap_blocker: self.bootstrap_blocker(),
+            bootstrap_blocker: discovery::bootstrap_blocker(view!(self), &self.dialer),
             join_refused: self.joining.refused.clone(),
             join_advice: self.join_advice(),
             split_with: self.merge.split_with.keys().copied().collect(),

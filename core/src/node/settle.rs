@@ -104,7 +104,7 @@ impl Node {
             self.follow_dissolutions();
         }
         if self.schedule.is_due(self.discovery.next()) {
-            self.announce();
+            self.discovery.announce(context!(self));
         }
         if self.schedule.dial_is_due() {
             let missing = self.dialer.dial_missing(context!(self), &self.discovery);
