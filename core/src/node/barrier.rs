@@ -106,7 +106,7 @@ impl Node {
         version: ConfigVersion,
         scope: &BarrierScope,
     ) -> bool {
-        if !view!(self).is_server(node) || !self.is_responsive(node) {
+        if !view!(self).is_server(node) || !self.detector.is_responsive(view!(self), node) {
             return false;
         }
         if node == self.id() {
@@ -133,14 +133,6 @@ impl Node {
         if self.barrier_holds(version, scope) {
             self.send_packet(link, &Packet::BarrierReached { id });
         }
-    }
-
-    /// Whether a server is connected, was heard from recently, and can be expected to make progress.
-    fn is_responsive(&self, node: NodeId) -> bool {
-        let limit = self.alive_interval() * 4;
-        let heard = self.detector.last(node).is_some_and(|at| self.now.since(at) < limit);
-        let active = self.links.info(node).is_some_and(|info| !info.leaving && !info.damaged);
-        node == self.id() || (heard && active)
     }
 
     fn barrier_holds(&self, version: ConfigVersion, scope: &BarrierScope) -> bool {
@@ -175,7 +167,9 @@ impl Node {
     }
 
     fn is_expected_leader(&self, shard: ShardRef<'_>, leader: NodeId) -> bool {
-        shard.preferred_leader().is_none_or(|node| node == leader || !self.is_responsive(node))
+        shard
+            .preferred_leader()
+            .is_none_or(|node| node == leader || !self.detector.is_responsive(view!(self), node))
     }
 
     /// Whether requests at this node succeed and, if given, observe `entry`.
@@ -183,7 +177,9 @@ impl Node {
         let (log, copies) = (shard.shard.log, &shard.shard.copies);
         let own = self.shard(log);
         let mut served = false;
-        for (node, status) in copies.iter().filter(|(node, _)| self.is_responsive(**node)) {
+        for (node, status) in
+            copies.iter().filter(|(node, _)| self.detector.is_responsive(view!(self), **node))
+        {
             let deployed = shard.database.settings.auto_deploy
                 || own.is_some_and(|own| own.log().membership().contains(*node));
             match (

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Node, Output};
+use super::context::{Context, View};
+use super::{Output, Timings};
+use crate::configuration::ServerStatus;
 use crate::ids::NodeId;
 use crate::time::Time;
 use crate::wire::{self, HEARD_MAX, Heard, Packet};
@@ -71,26 +73,12 @@ impl Detector {
     pub(super) fn all(&self) -> &BTreeMap<NodeId, Time> {
         &self.by_me
     }
-}
 
-impl Node {
-    /// Between two signs of life to each peer.
-    pub(super) fn alive_interval(&self) -> Duration {
-        let timings = &self.config.timings;
-        (timings.max_no_heartbeat / 10).min(ALIVE_MAX).max(timings.heartbeat)
-    }
-
-    /// After so long without a packet a link counts as dead.
-    pub(super) fn silence(&self) -> Duration {
-        (self.alive_interval() * 4).max(self.config.timings.election_max * 2)
-    }
-
-    pub(super) fn send_alive(&mut self) {
-        let (now, limit) = (self.now, self.config.timings.max_no_heartbeat * 4);
-        let servers = self.document.as_ref().map(|d| &d.servers);
-        self.detector.forget(now, limit, |id| servers.is_some_and(|s| s.contains_key(&id)));
+    pub(super) fn send_alive(&mut self, cx: &mut Context<'_>) {
+        let (now, limit) = (cx.now, cx.config.timings.max_no_heartbeat * 4);
+        let servers = cx.document.map(|d| &d.servers);
+        self.forget(now, limit, |id| servers.is_some_and(|s| s.contains_key(&id)));
         let heard: Vec<Heard> = self
-            .detector
             .all()
             .iter()
             .map(|(node, at)| Heard {
@@ -100,10 +88,49 @@ impl Node {
             .take(HEARD_MAX)
             .collect();
         let bytes = Bytes::from(wire::encode_packet(&Packet::Alive { heard }));
-        let usable = self.links.all.iter().filter(|(_, link)| link.usable());
+        let usable = cx.links.all.iter().filter(|(_, link)| link.usable());
         let links: Vec<_> = usable.map(|(id, _)| *id).collect();
         for link in links {
-            self.out.push_back(Output::Packet { link, bytes: bytes.clone() });
+            cx.out.push_back(Output::Packet { link, bytes: bytes.clone() });
         }
+    }
+
+    /// Whether `node` is this node, or is connected and was heard from recently.
+    pub(super) fn is_reachable(&self, cx: &View<'_>, node: NodeId) -> bool {
+        let limit = cx.config.timings.election_max * 2;
+        let recent = self.last(node).is_some_and(|at| cx.now.since(at) < limit);
+        node == cx.id() || recent && cx.links.usable(node).is_some()
+    }
+
+    pub(super) fn unreachable_servers(&self, cx: &View<'_>) -> Vec<NodeId> {
+        if cx.raft.is_some_and(|raft| raft.leader().is_some()) {
+            return Vec::new();
+        }
+        (cx.document.into_iter().flat_map(|config| &config.servers))
+            .filter(|(id, server)| {
+                server.status == ServerStatus::Online && !self.is_reachable(cx, **id)
+            })
+            .map(|(id, _)| *id)
+            .collect()
+    }
+
+    /// Whether a server is connected, was heard from recently, and can be expected to make progress.
+    pub(super) fn is_responsive(&self, cx: &View<'_>, node: NodeId) -> bool {
+        let limit = cx.config.timings.alive_interval() * 4;
+        let heard = self.last(node).is_some_and(|at| cx.now.since(at) < limit);
+        let active = cx.links.info(node).is_some_and(|info| !info.leaving && !info.damaged);
+        node == cx.id() || (heard && active)
+    }
+}
+
+impl Timings {
+    /// Between two signs of life to each peer.
+    pub(super) fn alive_interval(&self) -> Duration {
+        (self.max_no_heartbeat / 10).min(ALIVE_MAX).max(self.heartbeat)
+    }
+
+    /// After so long without a packet a link counts as dead.
+    pub(super) fn silence(&self) -> Duration {
+        (self.alive_interval() * 4).max(self.election_max * 2)
     }
 }

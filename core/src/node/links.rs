@@ -448,7 +448,7 @@ impl Node {
 
     /// Closes links on which nothing came for too long: a dead path is dialled anew.
     pub(super) fn close_silent(&mut self) {
-        let (now, limit) = (self.now, self.silence());
+        let (now, limit) = (self.now, self.config.timings.silence());
         let dead = self.links.all.iter().filter(|(_, l)| now.since(l.heard) > limit);
         let dead: Vec<LinkId> = dead.map(|(id, _)| *id).collect();
         for link in dead {

@@ -174,7 +174,7 @@ impl Node {
     }
 
     fn can_serve(&self, shard: ShardRef<'_>, traffic: ReadyFor) -> bool {
-        let reachable = |node| self.is_reachable(node);
+        let reachable = |node| self.detector.is_reachable(view!(self), node);
         let any_copy = shard.holders().any(|n| reachable(n) && self.has_usable_copy(shard, n));
         if traffic == ReadyFor::Read && !shard.reads_are_linearizable() {
             return any_copy;

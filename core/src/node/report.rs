@@ -5,9 +5,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::context::view;
-use super::discovery;
-use super::{Event, NoQuorum, Node, Output, State, Status};
-use crate::configuration::{Rejection, ServerStatus};
+use super::{Event, NoQuorum, Node, Output, State, Status, discovery};
+use crate::configuration::Rejection;
 use crate::ids::{ClusterId, ConfigVersion, Index, LinkId, LogId, NodeId};
 use crate::raft::Raft;
 use crate::time::Time;
@@ -198,25 +197,6 @@ impl Node {
         self.out.extend(event.map(Output::Event));
     }
 
-    /// Whether `node` is this node, or is connected and was heard from recently.
-    pub(super) fn is_reachable(&self, node: NodeId) -> bool {
-        let limit = self.config.timings.election_max * 2;
-        let recent = self.detector.last(node).is_some_and(|at| self.now.since(at) < limit);
-        node == self.id() || recent && self.links.usable(node).is_some()
-    }
-
-    fn unreachable_servers(&self) -> Vec<NodeId> {
-        if self.raft.as_ref().is_some_and(|raft| raft.leader().is_some()) {
-            return Vec::new();
-        }
-        (self.document.iter().flat_map(|config| &config.servers))
-            .filter(|(id, server)| {
-                server.status == ServerStatus::Online && !self.is_reachable(**id)
-            })
-            .map(|(id, _)| *id)
-            .collect()
-    }
-
     /// What this node knows, for people.
     #[must_use]
     pub fn status(&self, now: Time) -> Status {
@@ -244,7 +224,7 @@ impl Node {
             heard_ms: heard
                 .map(|(n, at)| (*n, u64::try_from(now.since(*at).as_millis()).unwrap_or(u64::MAX)))
                 .collect(),
-            unreachable: self.unreachable_servers(),
+            unreachable: self.detector.unreachable_servers(view!(self)),
             refused: self.dialer.refused(now),
             seed_sources: self.config.seed_sources.clone(),
             bootstrap_blocker: discovery::bootstrap_blocker(view!(self), &self.dialer),

@@ -95,8 +95,8 @@ impl Node {
 
     fn run_timers(&mut self) {
         let now = self.now;
-        if self.schedule.take_keepalive(now + self.alive_interval()) {
-            self.send_alive();
+        if self.schedule.take_keepalive(now + self.config.timings.alive_interval()) {
+            self.detector.send_alive(context!(self));
             self.close_silent();
             self.close_old_twins();
             self.watch_split();

@@ -100,7 +100,7 @@ impl Node {
 
     /// They are met anew from time to time: what they take part in may change.
     pub(super) fn close_old_twins(&mut self) {
-        let (now, limit) = (self.now, self.silence());
+        let (now, limit) = (self.now, self.config.timings.silence());
         let old = self.links.twins.iter().filter(|(_, up)| now.since(**up) > limit);
         let old: Vec<LinkId> = old.map(|(link, _)| *link).collect();
         old.into_iter().for_each(|link| self.close_twin(link));
