@@ -70,8 +70,6 @@ pub(super) struct Links {
     /// The newest usable link of each peer that has one. Every message asks for it; it changes only
     /// with a link: see [`Links::note`].
     speaking: BTreeMap<NodeId, LinkId>,
-    /// To processes that run with this node's own id, and since when: see `twin`.
-    pub twins: BTreeMap<LinkId, Time>,
     pub sqlite_versions: SqliteVersions,
 }
 
@@ -147,7 +145,7 @@ impl Node {
         same_host: bool,
     ) {
         if peer == self.id() {
-            self.on_twin_up(link, dialed);
+            self.twins.on_twin_up(context!(self), &mut self.dialer, link, dialed);
             return;
         }
         if let Some(addr) = dialed {
@@ -184,7 +182,7 @@ impl Node {
     }
 
     pub(super) fn on_link_down(&mut self, link: LinkId) {
-        self.links.twins.remove(&link);
+        self.twins.link_down(link);
         let Some(gone) = self.links.all.remove(&link) else { return };
         self.schedule.mark_dirty();
         self.links.note(gone.peer);

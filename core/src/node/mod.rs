@@ -105,6 +105,7 @@ pub struct Node {
 
     reported: report::Reported,
     links: links::Links,
+    twins: twin::Twins,
     local_peers: LocalPeers,
     dialer: dialer::Dialer,
     detector: detector::Detector,
@@ -152,6 +153,7 @@ impl Node {
             reported: report::Reported::default(),
             links: links::Links::remembering(peer_starts),
             local_peers,
+            twins: twin::Twins::default(),
             dialer: dialer::Dialer::default(),
             detector: detector::Detector::default(),
             discovery: discovery::Discovery::default(),
@@ -321,8 +323,10 @@ impl Node {
     }
 
     fn on_packet(&mut self, link: LinkId, bytes: &[u8]) {
-        if self.links.twins.contains_key(&link) {
-            self.on_twin_packet(link, bytes);
+        if self.twins.contains(link) {
+            if let Some(reason) = self.twins.on_twin_packet(context!(self), link, bytes) {
+                self.stop(reason);
+            }
             return;
         }
         let Some(held) = self.links.all.get_mut(&link) else { return };

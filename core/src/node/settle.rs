@@ -98,7 +98,7 @@ impl Node {
         if self.schedule.take_keepalive(now + self.config.timings.alive_interval()) {
             self.detector.send_alive(context!(self));
             self.close_silent();
-            self.close_old_twins();
+            self.twins.close_old_twins(context!(self));
             self.watch_split();
             self.apply_join_options();
             self.follow_dissolutions();
