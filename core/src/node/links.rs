@@ -9,7 +9,6 @@ use std::net::SocketAddr;
 use super::context::{context, view};
 use super::persist::Then;
 use super::sql::local_shards;
-use super::sqlite_versions::SqliteVersions;
 use super::{Event, Node, Output, StopReason};
 use crate::configuration::Addresses;
 use crate::faults::{self, Fault};
@@ -70,7 +69,6 @@ pub(super) struct Links {
     /// The newest usable link of each peer that has one. Every message asks for it; it changes only
     /// with a link: see [`Links::note`].
     speaking: BTreeMap<NodeId, LinkId>,
-    pub sqlite_versions: SqliteVersions,
 }
 
 impl Links {
@@ -368,7 +366,9 @@ impl Node {
         link.accepted = true;
         self.links.note(peer);
         self.send_promises(id, peer);
-        self.exchange_sqlite_versions(id, peer, start);
+        if self.sqlite_versions.exchange_sqlite_versions(context!(self), id, peer, start) {
+            self.refresh_all_terms();
+        }
         self.send_packet(id, &Packet::Welcome { start });
         self.maybe_usable(id);
     }

@@ -73,7 +73,7 @@ use crate::raft::{Content, Raft, Settings};
 use crate::storage::{Recovered, RecoveredLog};
 use crate::time::Time;
 use crate::wire::{self, Packet};
-use context::context;
+use context::{context, view};
 pub use document::decode_command;
 use identity::LocalIdentity;
 pub use local_peers::{LocalAccess, LocalPeers};
@@ -107,6 +107,7 @@ pub struct Node {
     links: links::Links,
     twins: twin::Twins,
     local_peers: LocalPeers,
+    sqlite_versions: sqlite_versions::SqliteVersions,
     dialer: dialer::Dialer,
     detector: detector::Detector,
     discovery: discovery::Discovery,
@@ -154,6 +155,7 @@ impl Node {
             links: links::Links::remembering(peer_starts),
             local_peers,
             twins: twin::Twins::default(),
+            sqlite_versions: sqlite_versions::SqliteVersions::default(),
             dialer: dialer::Dialer::default(),
             detector: detector::Detector::default(),
             discovery: discovery::Discovery::default(),
@@ -383,7 +385,11 @@ impl Node {
             Packet::Welcome { start } => self.on_welcome(link, start),
             Packet::Stale(reason) => self.on_stale(link, reason),
             Packet::Promised { cluster, logs } => self.on_promised(link, cluster, &logs),
-            Packet::SqliteVersions(reports) => self.on_sqlite_versions(peer, &reports),
+            Packet::SqliteVersions(reports) => {
+                if self.sqlite_versions.on_sqlite_versions(view!(self), peer, &reports) {
+                    self.refresh_all_terms();
+                }
+            }
             // All else only from a peer whose start is remembered here.
             _ if !accepted => self.counters.messages_dropped += 1,
             Packet::Info(info) => {

@@ -310,7 +310,7 @@ impl Node {
             online: shard.shard.copies.get(&self.id()) == Some(&CopyStatus::Online),
             static_owner: self.static_owner_of(shard),
             shards_here: self.shards.all.len(),
-            ddl_refusal: self.ddl_refusal(shard),
+            ddl_refusal: self.sqlite_versions.ddl_refusal(view!(self), shard),
         }
     }
 

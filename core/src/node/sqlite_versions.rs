@@ -7,8 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Node;
-use super::context::view;
+use super::context::{Context, View};
 use crate::configuration::ShardRef;
 use crate::ids::{LinkId, NodeId, Start};
 use crate::protocol::{Protocol, SqliteVersion};
@@ -33,53 +32,53 @@ impl SqliteVersions {
         let reports = implied.iter().chain(self.reports.get(&node));
         reports.max_by_key(|report| report.start).map(|report| report.version)
     }
-}
 
-/// The version of a server whose release is too old to report it.
-fn implied_report(node: NodeId, start: Start) -> Option<VersionReport> {
-    let report = VersionReport { node, start: start.number, version: SqliteVersion::UNREPORTED };
-    (start.protocol < Protocol::SQLITE_VERSIONS).then_some(report)
-}
-
-impl Node {
     /// Sends the known versions to a newly accepted peer, or records the version of an old release.
-    pub(super) fn exchange_sqlite_versions(&mut self, link: LinkId, peer: NodeId, start: Start) {
+    /// Returns whether a known version changed.
+    pub(super) fn exchange_sqlite_versions(
+        &mut self,
+        cx: &mut Context<'_>,
+        link: LinkId,
+        peer: NodeId,
+        start: Start,
+    ) -> bool {
         if let Some(report) = implied_report(peer, start) {
-            self.on_sqlite_versions(peer, &[report]);
-        } else if self.config.protocol >= Protocol::SQLITE_VERSIONS {
-            let version = self.config.sqlite_version;
-            let own =
-                VersionReport { node: self.id(), start: self.identity.start().number, version };
-            let others = self.links.sqlite_versions.reports.values().copied();
-            let others = others.filter(|report| view!(self).is_server(report.node));
-            let reports = std::iter::once(own).chain(others).take(VERSIONS_MAX).collect();
-            self.send_packet(link, &Packet::SqliteVersions(reports));
+            return self.on_sqlite_versions(cx, peer, &[report]);
         }
+        if cx.config.protocol >= Protocol::SQLITE_VERSIONS {
+            let version = cx.config.sqlite_version;
+            let own = VersionReport { node: cx.id(), start: cx.identity.start().number, version };
+            let others = self.reports.values().copied();
+            let others = others.filter(|report| cx.is_server(report.node));
+            let reports = std::iter::once(own).chain(others).take(VERSIONS_MAX).collect();
+            cx.send_packet(link, &Packet::SqliteVersions(reports));
+        }
+        false
     }
 
-    pub(super) fn on_sqlite_versions(&mut self, sender: NodeId, reports: &[VersionReport]) {
-        let mut versions = std::mem::take(&mut self.links.sqlite_versions);
-        if versions.reports.len() > VERSIONS_MAX {
-            versions
-                .reports
-                .retain(|node, _| view!(self).is_server(*node) || self.links.any(*node));
+    /// Records the reports of a peer. Returns whether a known version changed.
+    pub(super) fn on_sqlite_versions(
+        &mut self,
+        cx: &View<'_>,
+        sender: NodeId,
+        reports: &[VersionReport],
+    ) -> bool {
+        if self.reports.len() > VERSIONS_MAX {
+            self.reports.retain(|node, _| cx.is_server(*node) || cx.links.any(*node));
         }
         let mut changed = false;
-        for report in reports.iter().filter(|report| report.node != self.id()) {
-            changed |= versions.record(sender, *report);
+        for report in reports.iter().filter(|report| report.node != cx.id()) {
+            changed |= self.record(sender, *report);
         }
-        self.links.sqlite_versions = versions;
-        if changed {
-            self.refresh_all_terms();
-        }
+        changed
     }
 
     /// The error message for DDL if the shard's servers run different SQLite versions.
-    pub(super) fn ddl_refusal(&self, shard: ShardRef<'_>) -> Option<String> {
-        let (me, own) = (self.id(), self.config.sqlite_version);
+    pub(super) fn ddl_refusal(&self, cx: &View<'_>, shard: ShardRef<'_>) -> Option<String> {
+        let (me, own) = (cx.id(), cx.config.sqlite_version);
         let version_of = |node: NodeId| match node == me {
             true => Some(own),
-            false => self.links.sqlite_versions.get(node, shard.document.last_start(node)),
+            false => self.get(node, shard.document.last_start(node)),
         };
         let nodes = shard.shard.copies.keys().copied().chain([me]);
         let versions = nodes.filter_map(|node| Some((node, version_of(node)?)));
@@ -97,4 +96,10 @@ impl Node {
             Vec::from_iter(servers).join(", ")
         ))
     }
+}
+
+/// The version of a server whose release is too old to report it.
+fn implied_report(node: NodeId, start: Start) -> Option<VersionReport> {
+    let report = VersionReport { node, start: start.number, version: SqliteVersion::UNREPORTED };
+    (start.protocol < Protocol::SQLITE_VERSIONS).then_some(report)
 }
