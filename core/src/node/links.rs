@@ -196,7 +196,7 @@ impl Node {
             if let Some(raft) = &mut self.raft {
                 raft.link_lost(now, gone.peer);
             }
-            self.each_shard(|shard, now| shard.link_lost(now, gone.peer));
+            self.shards.each_shard(self.now, |shard, now| shard.link_lost(now, gone.peer));
             self.copies.receiver.copies_lost_link(context!(self), &self.shards, gone.peer);
             self.restores.staging_lost_link(gone.peer);
         }
@@ -396,7 +396,7 @@ impl Node {
         if let Some(raft) = &mut self.raft {
             raft.link_open(now, peer);
         }
-        self.each_shard(|shard, now| shard.link_open(now, peer));
+        self.shards.each_shard(self.now, |shard, now| shard.link_open(now, peer));
         self.copies.tell_peer_of_copies(context!(self), &self.shards, peer);
     }
 

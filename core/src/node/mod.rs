@@ -42,6 +42,7 @@ mod restore;
 mod schedule;
 mod seeds;
 mod settle;
+mod shard_duties;
 mod shards;
 mod shown;
 mod sql;
@@ -118,6 +119,7 @@ pub struct Node {
     merge: merge::Merge,
     bring: bringing::Bring,
     shards: shards::Shards,
+    duties: shard_duties::ShardDuties,
     sql: sql::Sql,
     copies: copies::Copies,
     restores: restore::Restores,
@@ -166,6 +168,7 @@ impl Node {
             merge: merge::Merge::new(now, logs.keys().copied().collect()),
             bring: bringing::Bring::default(),
             shards: shards::Shards::default(),
+            duties: shard_duties::ShardDuties::default(),
             sql: sql::Sql::default(),
             copies: copies::Copies::default(),
             restores: restore::Restores::default(),
@@ -314,8 +317,12 @@ impl Node {
             Input::Sql { id, request } => {
                 self.sql.on_sql(context!(self), local_shards!(self), id, request)
             }
-            Input::Engine { log, epoch, answer } => self.on_engine(log, epoch, answer),
-            Input::LogRead { log, id, result } => self.on_log_read(log, id, result),
+            Input::Engine { log, epoch, answer } => {
+                self.shards.on_engine(self.now, log, epoch, answer)
+            }
+            Input::LogRead { log, id, result } => {
+                self.shards.on_log_read(self.now, log, id, result)
+            }
             Input::Copy { log, answer } => self.on_copy_answer(log, answer),
             Input::Traffic { traffic } => {
                 let measures = self.measures(self.now, traffic);
@@ -418,14 +425,16 @@ impl Node {
                     Some(raft) if ours && log == LogId::CONFIGURATION => {
                         raft.receive(self.now, peer, message);
                     }
-                    Some(_) if ours => self.on_shard_message(log, peer, message),
+                    Some(_) if ours => {
+                        self.shards.on_shard_message(context!(self), log, peer, message)
+                    }
                     _ => self.counters.messages_dropped += 1,
                 }
             }
             Packet::Logs { cluster, messages } => {
                 let ours = Some(cluster) == self.identity.cluster;
                 for (log, message) in messages.into_iter().filter(|_| ours) {
-                    self.on_shard_message(log, peer, message);
+                    self.shards.on_shard_message(context!(self), log, peer, message);
                 }
             }
             Packet::Sql { id, log, transaction, kind, timeout_ms } => {
@@ -533,7 +542,7 @@ impl Node {
         if let Some(raft) = &mut self.raft {
             raft.paused(now);
         }
-        self.each_shard(|shard, now| shard.paused(now));
+        self.shards.each_shard(self.now, |shard, now| shard.paused(now));
         if self.state == State::Discovering {
             self.discovery.begin(now);
         }

@@ -156,7 +156,7 @@ impl Node {
         if let Some(batch) = configuration {
             batches.push(batch);
         }
-        self.shard_batches(&mut batches);
+        self.shards.shard_batches(self.now, &mut batches);
         let nothing = batches.is_empty() && self.persist.is_empty();
         if !nothing
             && let Some((id, ops)) = self.persist.take(batches)

@@ -5,31 +5,23 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::bringing::{Import, is_unbegun};
-use super::context::{context, view};
+use super::context::{Context, context, view};
 use super::dropped::DroppedLogs;
 use super::links::push_packet;
 use super::persist::{LogBatch, Then};
 use super::sql::local_shards;
 use super::{Event, Node, Output, StopReason, restore};
 use crate::configuration::{
-    ConfigCommand, Configuration, CopyStatus, ExecutionMode, MAIN, Reach, ServerStatus, ShardRef,
-    plan_shard,
+    Configuration, CopyStatus, ExecutionMode, MAIN, Reach, ShardRef, plan_shard,
 };
 use crate::copies::CopyState;
 use crate::faults::{self, Fault};
-use crate::ids::{ClusterId, ConfigVersion, Index, LinkId, LogId, NodeId, Term};
+use crate::ids::{ClusterId, ConfigVersion, LinkId, LogId, NodeId, Term};
 use crate::raft::{Body, Change, Entry, Message, Raft, ReadId, Unreadable};
 use crate::shard::{Answer, Shard, ShardId, StaticOwner, Terms};
 use crate::storage::{HardState, RecoveredLog, StorageOp};
 use crate::time::Time;
 use crate::wire::{LOGS_MAX, Packet, Request};
-
-/// For so many turns it is remembered which copies have had theirs.
-const TURNS: u32 = 64;
-
-/// A change of the document that the leader of a shard has asked for: of which copy, or of whether
-/// the log has begun.
-type Duty = (LogId, Option<NodeId>);
 
 /// The copies that this node holds.
 #[derive(Default, Debug)]
@@ -50,10 +42,6 @@ pub(super) struct Shards {
     touched: Touched,
     /// Logs of databases that were dropped, until their files are put away.
     pub(super) dropped: DroppedLogs,
-    /// Duties that were asked for, and when.
-    asked: BTreeMap<Duty, Time>,
-    /// The last one about a copy of each shard: when, and by which version of the shard's copies.
-    copy_asked: BTreeMap<LogId, (Time, ConfigVersion)>,
     next_duties: Option<Time>,
     /// Who leads each log, as was told last, and in which term.
     pub(super) owners: BTreeMap<LogId, (NodeId, Term)>,
@@ -108,6 +96,67 @@ impl Shards {
 
     pub(super) fn shard(&self, log: LogId) -> Option<&Shard> {
         self.all.get(&log).map(AsRef::as_ref)
+    }
+
+    /// Ticks the shards whose timer has expired.
+    fn tick_due(&mut self, now: Time) {
+        while let Some((at, log)) = self.timers.first().copied().filter(|(at, _)| *at <= now) {
+            self.timers.remove(&(at, log));
+            self.due.remove(&log);
+            if let Some(shard) = self.touch(log) {
+                shard.tick(now);
+            }
+        }
+    }
+
+    pub(super) fn on_shard_message(
+        &mut self,
+        cx: &mut Context<'_>,
+        log: LogId,
+        from: NodeId,
+        message: Message,
+    ) {
+        let now = cx.now;
+        match self.touch(log) {
+            Some(shard) => shard.receive(now, from, message),
+            None => cx.counters.messages_dropped += 1,
+        }
+    }
+
+    pub(super) fn on_engine(&mut self, now: Time, log: LogId, epoch: u64, answer: Answer) {
+        if let Some(shard) = self.touch(log) {
+            shard.answer(now, epoch, answer);
+        }
+    }
+
+    pub(super) fn on_log_read(
+        &mut self,
+        now: Time,
+        log: LogId,
+        id: ReadId,
+        result: Result<Vec<Entry>, Unreadable>,
+    ) {
+        if let Some(shard) = self.touch(log) {
+            shard.log_read(now, id, result);
+        }
+    }
+
+    pub(super) fn each_shard(&mut self, now: Time, mut f: impl FnMut(&mut Shard, Time)) {
+        for (log, shard) in &mut self.all {
+            self.touched.insert(*log);
+            f(shard, now);
+        }
+    }
+
+    /// What the logs of shards want durable.
+    pub(super) fn shard_batches(&mut self, now: Time, batches: &mut Vec<LogBatch>) {
+        for log in &self.touched.0 {
+            let Some(shard) = self.all.get_mut(log) else { continue };
+            shard.flush(now);
+            if let Some((ticket, ops)) = shard.take_batch(now) {
+                batches.push(LogBatch { log: *log, ticket, ops });
+            }
+        }
     }
 }
 
@@ -351,52 +400,10 @@ impl Node {
         self.shards.next_duties = Some(self.now);
     }
 
-    pub(super) fn on_shard_message(&mut self, log: LogId, from: NodeId, message: Message) {
-        let now = self.now;
-        match self.shards.touch(log) {
-            Some(shard) => shard.receive(now, from, message),
-            None => self.counters.messages_dropped += 1,
-        }
-    }
-
-    pub(super) fn on_engine(&mut self, log: LogId, epoch: u64, answer: Answer) {
-        let now = self.now;
-        if let Some(shard) = self.shards.touch(log) {
-            shard.answer(now, epoch, answer);
-        }
-    }
-
-    pub(super) fn on_log_read(
-        &mut self,
-        log: LogId,
-        id: ReadId,
-        result: Result<Vec<Entry>, Unreadable>,
-    ) {
-        let now = self.now;
-        if let Some(shard) = self.shards.touch(log) {
-            shard.log_read(now, id, result);
-        }
-    }
-
-    pub(super) fn each_shard(&mut self, mut f: impl FnMut(&mut Shard, Time)) {
-        let now = self.now;
-        for (log, shard) in &mut self.shards.all {
-            self.shards.touched.insert(*log);
-            f(shard, now);
-        }
-    }
-
     /// Lets the shards do what is due.
     pub(super) fn run_shards(&mut self) {
         let now = self.now;
-        while let Some((at, log)) = self.shards.timers.first().copied().filter(|(at, _)| *at <= now)
-        {
-            self.shards.timers.remove(&(at, log));
-            self.shards.due.remove(&log);
-            if let Some(shard) = self.shards.touch(log) {
-                shard.tick(now);
-            }
-        }
+        self.shards.tick_due(now);
         if self.shards.next_duties.is_some_and(|at| self.schedule.is_due(at)) {
             self.shards.next_duties =
                 (!self.shards.all.is_empty()).then_some(now + self.config.timings.heartbeat);
@@ -408,17 +415,22 @@ impl Node {
     /// What the leader of a shard's log owes to the document: the membership follows it, and it
     /// learns which copies have caught up.
     fn do_duties(&mut self) {
-        let now = self.now;
-        let retry = self.config.timings.retry;
-        self.shards.asked.retain(|_, at| now.since(*at) < retry * TURNS);
-        self.shards.copy_asked.retain(|_, (at, _)| now.since(*at) < retry);
+        self.duties.expire(self.now, self.config.timings.retry);
         let Some(document) = self.present().cloned() else { return };
         for shard in document.shards() {
             let log = shard.shard.log;
             if self.shards.all.get(&log).is_some_and(|held| held.log().is_settled_leader()) {
                 self.follow_plan_of(shard);
-                self.tell_begun(shard);
-                self.grant_copies(shard);
+                let begun = self.duties.tell_begun(view!(self), &self.shards, shard);
+                let status = self.duties.grant_copies(
+                    view!(self),
+                    &mut self.shards,
+                    &mut self.copies,
+                    shard,
+                );
+                for command in begun.into_iter().chain(status) {
+                    self.begin_duty(Request::Change(command));
+                }
             }
         }
     }
@@ -439,116 +451,6 @@ impl Node {
             // Refused while another change is under way; planned again then.
             let _ = held.change(now, change);
         }
-    }
-
-    /// Whoever is seen to hold the log may not begin it any more.
-    fn tell_begun(&mut self, shard: ShardRef<'_>) {
-        let (log, me) = (shard.shard.log, self.id());
-        let Some(founding) = &shard.shard.founding else { return };
-        let Some(held) = self.shards.all.get(&log) else { return };
-        // What was brought nobody else has. While it counts as awaited, no operator takes its holder out,
-        // and from then on because the copy is whole: there is to be no moment between the two.
-        let idle = |status: &CopyStatus| {
-            matches!(status, CopyStatus::NotAvailable | CopyStatus::Synchronizing)
-        };
-        if founding.origin.is_some() && shard.shard.copies.get(&me).is_some_and(idle) {
-            return;
-        }
-        let holds = |node: &NodeId| {
-            *node == me || held.log().matched(*node).is_some_and(|index| index > Index::ZERO)
-        };
-        let nodes: BTreeSet<NodeId> =
-            founding.unborn.iter().filter(|n| holds(n)).copied().collect();
-        if !nodes.is_empty() {
-            self.ask_once((log, None), ConfigCommand::Born { log, nodes });
-        }
-    }
-
-    /// A copy that holds all that is committed, as the leader's log knows it, comes online.
-    fn grant_copies(&mut self, shard: ShardRef<'_>) {
-        let (now, log) = (self.now, shard.shard.log);
-        let mut wanted = Vec::new();
-        for (node, status) in &shard.shard.copies {
-            let online = shard.document.servers.get(node);
-            let online = online.is_some_and(|s| s.status == ServerStatus::Online);
-            let Some(held) = self.shards.all.get(&log) else { return };
-            let caught_up = held.log().is_caught_up(now, *node);
-            let all =
-                held.log().holds_all(now, *node) || faults::active(Fault::OnlineBeforeCaughtUp);
-            let (copy, committed) = ((log, *node), (held.log().term(), held.log().commit()));
-            let report = self.copies.report_of(view!(self), &self.shards, log, *node);
-            let whole =
-                caught_up && self.copies.rounds.holds_goal(self.now, copy, committed, report);
-            let whole = whole || faults::active(Fault::OnlineBeforeCaughtUp);
-            self.copies.rounds.set_goal(self.now, copy, committed, *status);
-            if let Some(worse) =
-                self.copies.worse_status(view!(self), &self.shards, log, *node, *status)
-            {
-                wanted.push((*node, worse));
-                continue;
-            }
-            let due = online
-                && whole
-                && status.may_become(CopyStatus::Online)
-                && *status != CopyStatus::Backup;
-            if due && all {
-                wanted.push((*node, CopyStatus::Online));
-                self.end_rest(log);
-            } else if due {
-                self.rest_for_copy(log);
-            }
-        }
-        self.ask_for_one_copy(shard, &wanted);
-    }
-
-    /// Each change of a copy makes void what was judged of the others before. So one is asked for at a time, in
-    /// turn, and the next when the copies have changed: else most of what the log would take comes to nothing, and
-    /// where entries are slow to commit it fills faster than it is worked off.
-    fn ask_for_one_copy(&mut self, shard: ShardRef<'_>, wanted: &[(NodeId, CopyStatus)]) {
-        let (now, log, revised) = (self.now, shard.shard.log, shard.shard.revised);
-        if self.shards.copy_asked.get(&log).is_some_and(|(_, by)| *by == revised) {
-            return;
-        }
-        let asked = |node: NodeId| self.shards.asked.get(&(log, Some(node)));
-        let Some((node, status)) = wanted.iter().copied().min_by_key(|(node, _)| asked(*node))
-        else {
-            return;
-        };
-        let judged_at = shard.document.version;
-        self.shards.copy_asked.insert(log, (now, revised));
-        self.shards.asked.insert((log, Some(node)), now);
-        self.begin_duty(Request::Change(ConfigCommand::SetCopy { log, node, status, judged_at }));
-    }
-
-    /// While writes go on, a copy whose disk or link is slower than the owner's lacks the last of them at
-    /// every look. The owner waits for it, for an election time-out at most, as for a successor.
-    fn rest_for_copy(&mut self, log: LogId) {
-        let (now, timings) = (self.now, &self.config.timings);
-        let (until, soon) = (now + timings.election_max, now + timings.heartbeat / 10);
-        let Some(held) = self.shards.touch(log) else { return };
-        held.rest(now, until);
-        if held.is_resting(now) {
-            self.shards.hurry_duties(soon);
-        }
-    }
-
-    fn end_rest(&mut self, log: LogId) {
-        let now = self.now;
-        if self.shards.all.get(&log).is_some_and(|held| held.is_resting(now))
-            && let Some(held) = self.shards.touch(log)
-        {
-            held.go_on(now);
-        }
-    }
-
-    fn ask_once(&mut self, duty: Duty, command: ConfigCommand) {
-        let now = self.now;
-        let retry = self.config.timings.retry;
-        if self.shards.asked.get(&duty).is_some_and(|at| now.since(*at) < retry) {
-            return;
-        }
-        self.shards.asked.insert(duty, now);
-        self.begin_duty(Request::Change(command));
     }
 
     /// Who is to lead a log that this node leads, before it stops: somebody who stays. Out of the
@@ -584,18 +486,6 @@ impl Node {
             }
         }
         left
-    }
-
-    /// What the logs of shards want durable.
-    pub(super) fn shard_batches(&mut self, batches: &mut Vec<LogBatch>) {
-        let now = self.now;
-        for log in &self.shards.touched.0 {
-            let Some(shard) = self.shards.all.get_mut(log) else { continue };
-            shard.flush(now);
-            if let Some((ticket, ops)) = shard.take_batch(now) {
-                batches.push(LogBatch { log: *log, ticket, ops });
-            }
-        }
     }
 
     /// Hands out what has come of the shards that something happened to: messages, calls, answers.
