@@ -3,9 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::context::view;
+use super::context::{View, view};
+use super::detector::Detector;
+use super::requests::Requests;
 use super::{Event, Node, Output, State};
 use crate::configuration::{
     Addresses, AutoRemove, ConfigCommand, Configuration, Reach, Registration, RemoveReason, Server,
@@ -50,6 +53,110 @@ impl Coordinator {
         for at in since.chain(self.away.values_mut()) {
             *at = (*at + pause).min(now);
         }
+    }
+
+    /// One server: gone, back, moved or renamed?
+    fn look_after(
+        &mut self,
+        cx: &View<'_>,
+        detector: &Detector,
+        requests: &Requests,
+        node: NodeId,
+        server: &Server,
+        document: &Configuration,
+    ) -> Option<ConfigCommand> {
+        if self.proposed.contains_key(&node) {
+            return None;
+        }
+        let (now, limit) = (cx.now, cx.config.timings.max_no_heartbeat);
+        let (_, since) = self.since?;
+        let voters = cx.raft.map(|r| r.membership().voters()).unwrap_or_default();
+        let reporters = voters.into_iter().filter(|v| *v != node);
+        let heard = detector.last_by_any(node, reporters);
+        let silent = now.since(heard.unwrap_or(Time::ZERO).max(since)) > limit;
+        if !silent {
+            self.away.remove(&node);
+            return self.bring_back(cx, requests, node, server);
+        }
+        let gone_since = *self.away.entry(node).or_insert(now);
+        let away = ConfigCommand::SetStatus {
+            node,
+            status: ServerStatus::Away,
+            addresses: None,
+            start: None,
+        };
+        let remove = ConfigCommand::Remove { node, reason: RemoveReason::Unreachable };
+        let online = server.status == ServerStatus::Online;
+        let due = match (server.registration, document.defaults.auto_remove) {
+            (Registration::Dynamic, AutoRemove::AtOnce) => true,
+            (Registration::Dynamic, AutoRemove::AfterMs(ms)) => {
+                now.since(gone_since).as_millis() >= u128::from(ms) && !online
+            }
+            _ => false,
+        };
+        match due && document.may_go(node) {
+            true => Some(remove),
+            false => online.then_some(away),
+        }
+    }
+
+    /// A server that is there and is not recorded so, or under another name or address.
+    fn bring_back(
+        &mut self,
+        cx: &View<'_>,
+        requests: &Requests,
+        node: NodeId,
+        server: &Server,
+    ) -> Option<ConfigCommand> {
+        let linked = cx.links.hello(node).is_some() && !requests.peer_is_leaving(cx, node);
+        let active = cx.raft.is_some_and(|raft| raft.is_active(cx.now, node));
+        if !linked || !active {
+            return None;
+        }
+        let hello = cx.links.hello(node)?;
+        let (name, addresses, start) = (hello.name.clone(), hello.addresses, hello.start);
+        self.correct(cx, node, server, name, (addresses, start))
+    }
+
+    fn look_after_myself(&mut self, cx: &View<'_>, server: &Server) -> Option<ConfigCommand> {
+        let me = cx.id();
+        if cx.state == State::Leaving || self.proposed.contains_key(&me) {
+            return None;
+        }
+        self.correct(cx, me, server, cx.name(), (cx.config.addresses, cx.identity.start()))
+    }
+
+    fn correct(
+        &mut self,
+        cx: &View<'_>,
+        node: NodeId,
+        server: &Server,
+        name: String,
+        (addresses, start): (Addresses, Start),
+    ) -> Option<ConfigCommand> {
+        let start = Some(start);
+        let renamed = server.name != name;
+        if renamed && !self.refused.contains(&(node, name.clone())) {
+            let join = ConfigCommand::Join {
+                node,
+                name: name.clone(),
+                addresses,
+                start,
+                dissolved_from: None,
+                brings: None,
+            };
+            let mut trial = cx.document.map(Arc::as_ref).cloned();
+            if crate::configuration::apply(&mut trial, &join).is_ok() {
+                return Some(join);
+            }
+            // The new name is taken: it stays under the old one.
+            self.refused.insert((node, name));
+        }
+        let unnoted = server.start.is_none_or(|s| start.is_some_and(|is| is.number > s.number));
+        let outdated =
+            server.status == ServerStatus::Away || server.addresses != addresses || unnoted;
+        let (status, addresses) = (ServerStatus::Online, Some(addresses));
+        outdated.then_some(ConfigCommand::SetStatus { node, status, addresses, start })
     }
 }
 
@@ -102,16 +209,11 @@ impl Node {
     /// What the duties depend on has changed since they were looked at, by what they did themselves
     /// too.
     pub(super) fn duties_have_changed(&self) -> bool {
-        self.is_coordinator() && self.duties_rest_on() != Some(self.coordinator.looked_at)
-    }
-
-    fn duties_rest_on(&self) -> Option<(Index, Index, ConfigVersion)> {
-        let (raft, document) = self.raft.as_ref().zip(self.document.as_ref())?;
-        Some((raft.commit(), raft.membership_index(), document.version))
+        self.is_coordinator() && duties_rest_on(view!(self)) != Some(self.coordinator.looked_at)
     }
 
     fn duties_are_due(&mut self) -> bool {
-        let Some(at) = self.duties_rest_on() else { return false };
+        let Some(at) = duties_rest_on(view!(self)) else { return false };
         let changed = std::mem::replace(&mut self.coordinator.looked_at, at) != at;
         changed || self.schedule.is_due(self.coordinator.next)
     }
@@ -151,10 +253,20 @@ impl Node {
             self.set_state(State::Member);
         }
         for (node, server) in &document.servers {
-            if *node != self.id() {
-                self.look_after(*node, server, &document);
+            let command = if *node != self.id() {
+                self.coordinator.look_after(
+                    view!(self),
+                    &self.detector,
+                    &self.requests,
+                    *node,
+                    server,
+                    &document,
+                )
             } else {
-                self.look_after_myself(server);
+                self.coordinator.look_after_myself(view!(self), server)
+            };
+            if let Some(command) = command {
+                self.propose_about(*node, &command);
             }
         }
         self.follow_plan();
@@ -189,54 +301,6 @@ impl Node {
                 && !self.peer_is_leaving(node)
     }
 
-    pub(super) fn peer_is_leaving(&self, node: NodeId) -> bool {
-        if node == self.id() {
-            return self.state == State::Leaving;
-        }
-        self.requests.is_leaving(node) || self.links.info(node).is_some_and(|info| info.leaving)
-    }
-
-    /// One server: gone, back, moved or renamed?
-    fn look_after(&mut self, node: NodeId, server: &Server, document: &Configuration) {
-        if self.coordinator.proposed.contains_key(&node) {
-            return;
-        }
-        let (now, limit) = (self.now, self.config.timings.max_no_heartbeat);
-        let Some((_, since)) = self.coordinator.since else { return };
-        let voters = self.raft.as_ref().map(|r| r.membership().voters()).unwrap_or_default();
-        let reporters = voters.into_iter().filter(|v| *v != node);
-        let heard = self.detector.last_by_any(node, reporters);
-        let silent = now.since(heard.unwrap_or(Time::ZERO).max(since)) > limit;
-        if !silent {
-            self.coordinator.away.remove(&node);
-            self.bring_back(node, server);
-            return;
-        }
-        let gone_since = *self.coordinator.away.entry(node).or_insert(now);
-        let away = ConfigCommand::SetStatus {
-            node,
-            status: ServerStatus::Away,
-            addresses: None,
-            start: None,
-        };
-        let remove = ConfigCommand::Remove { node, reason: RemoveReason::Unreachable };
-        let online = server.status == ServerStatus::Online;
-        let due = match (server.registration, document.defaults.auto_remove) {
-            (Registration::Dynamic, AutoRemove::AtOnce) => true,
-            (Registration::Dynamic, AutoRemove::AfterMs(ms)) => {
-                now.since(gone_since).as_millis() >= u128::from(ms) && !online
-            }
-            _ => false,
-        };
-        let command = match due && document.may_go(node) {
-            true => Some(remove),
-            false => online.then_some(away),
-        };
-        if let Some(command) = command {
-            self.propose_about(node, &command);
-        }
-    }
-
     fn propose_about(&mut self, node: NodeId, command: &ConfigCommand) {
         let mut trial = self.document.as_deref().cloned();
         if crate::configuration::apply(&mut trial, command).is_err() {
@@ -247,62 +311,12 @@ impl Node {
         }
     }
 
-    /// A server that is there and is not recorded so, or under another name or address.
-    fn bring_back(&mut self, node: NodeId, server: &Server) {
-        let linked = self.links.hello(node).is_some() && !self.peer_is_leaving(node);
-        let active = self.raft.as_ref().is_some_and(|raft| raft.is_active(self.now, node));
-        if !linked || !active {
-            return;
-        }
-        let Some(hello) = self.links.hello(node) else { return };
-        let (name, addresses, start) = (hello.name.clone(), hello.addresses, hello.start);
-        self.correct(node, server, name, (addresses, start));
+    pub(super) fn peer_is_leaving(&self, node: NodeId) -> bool {
+        self.requests.peer_is_leaving(view!(self), node)
     }
+}
 
-    fn look_after_myself(&mut self, server: &Server) {
-        let me = self.id();
-        if self.state == State::Leaving || self.coordinator.proposed.contains_key(&me) {
-            return;
-        }
-        self.correct(
-            me,
-            server,
-            view!(self).name(),
-            (self.config.addresses, self.identity.start()),
-        );
-    }
-
-    fn correct(
-        &mut self,
-        node: NodeId,
-        server: &Server,
-        name: String,
-        (addresses, start): (Addresses, Start),
-    ) {
-        let start = Some(start);
-        let renamed = server.name != name;
-        if renamed && !self.coordinator.refused.contains(&(node, name.clone())) {
-            let join = ConfigCommand::Join {
-                node,
-                name: name.clone(),
-                addresses,
-                start,
-                dissolved_from: None,
-                brings: None,
-            };
-            let mut trial = self.document.as_deref().cloned();
-            if crate::configuration::apply(&mut trial, &join).is_ok() {
-                self.propose_about(node, &join);
-                return;
-            }
-            // The new name is taken: it stays under the old one.
-            self.coordinator.refused.insert((node, name));
-        }
-        let unnoted = server.start.is_none_or(|s| start.is_some_and(|is| is.number > s.number));
-        if server.status == ServerStatus::Away || server.addresses != addresses || unnoted {
-            let status = ServerStatus::Online;
-            let back = ConfigCommand::SetStatus { node, status, addresses: Some(addresses), start };
-            self.propose_about(node, &back);
-        }
-    }
+fn duties_rest_on(cx: &View<'_>) -> Option<(Index, Index, ConfigVersion)> {
+    let (raft, document) = cx.raft.zip(cx.document)?;
+    Some((raft.commit(), raft.membership_index(), document.version))
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::barrier::Barriers;
-use super::context::{context, view};
+use super::context::{View, context, view};
 use super::document::encode_command;
 use super::{Command, CommandError, Node, Output, Reply, State};
 use crate::configuration::{
@@ -104,8 +104,11 @@ impl Requests {
         self.next = Some(now);
     }
 
-    pub(super) fn is_leaving(&self, node: NodeId) -> bool {
-        self.leaving.contains_key(&node)
+    pub(super) fn peer_is_leaving(&self, cx: &View<'_>, node: NodeId) -> bool {
+        if node == cx.id() {
+            return cx.state == State::Leaving;
+        }
+        self.leaving.contains_key(&node) || cx.links.info(node).is_some_and(|info| info.leaving)
     }
 }
 
