@@ -4,49 +4,48 @@
 //! knows a public password would bypass user authentication. Such a cluster keeps its members, but
 //! neither admits nor merges with new nodes on other hosts.
 
-use super::{Event, Node, Output};
+use super::context::{Context, View};
+use super::{Event, Output};
 use crate::ids::LinkId;
 use crate::wire::Request;
 
-impl Node {
-    /// Whether `link` leads to a node that must be kept out of this cluster.
-    pub(super) fn is_untrusted(&self, link: LinkId) -> bool {
-        let (Some(config), Some(link)) = (&self.document, self.links.all.get(&link)) else {
-            return false;
-        };
-        if !self.config.default_password || config.users.is_empty() || link.same_host {
-            return false;
-        }
-        // A dynamic server leaves the configuration when it stops, and must be able to return.
-        let returning =
-            config.departed.contains_key(&link.peer) && !config.expelled.contains_key(&link.peer);
-        !config.servers.contains_key(&link.peer) && !returning
+/// Whether `link` leads to a node that must be kept out of this cluster.
+pub(super) fn is_untrusted(cx: &View<'_>, link: LinkId) -> bool {
+    let (Some(config), Some(link)) = (cx.document, cx.links.all.get(&link)) else {
+        return false;
+    };
+    if !cx.config.default_password || config.users.is_empty() || link.same_host {
+        return false;
     }
+    // A dynamic server leaves the configuration when it stops, and must be able to return.
+    let returning =
+        config.departed.contains_key(&link.peer) && !config.expelled.contains_key(&link.peer);
+    !config.servers.contains_key(&link.peer) && !returning
+}
 
-    /// Whether the coordinator may consider `request`, which arrived on `link`.
-    pub(super) fn admits(&self, link: LinkId, request: &Request) -> bool {
-        if !self.is_untrusted(link) {
-            return true;
-        }
-        match request {
-            // An import that was accepted earlier must finish: its source cluster is gone.
-            Request::Join { dissolved_from: Some(cluster), .. } => {
-                self.document.as_ref().is_some_and(|config| config.bringing.contains_key(cluster))
-            }
-            // These add no member, and `may_ask` checks their sender.
-            Request::Leave | Request::Change(_) | Request::Unbring { .. } => true,
-            _ => false,
-        }
+/// Whether the coordinator may consider `request`, which arrived on `link`.
+pub(super) fn admits(cx: &View<'_>, link: LinkId, request: &Request) -> bool {
+    if !is_untrusted(cx, link) {
+        return true;
     }
-
-    /// Logs an untrusted peer. It may have a cluster of its own and never send a request.
-    pub(super) fn report_untrusted(&mut self, id: LinkId) {
-        let Some(link) = self.links.all.get(&id).filter(|_| self.is_untrusted(id)) else { return };
-        if let (Some(hello), Some(info)) = (&link.hello, &link.info)
-            && info.cluster != self.identity.cluster
-        {
-            let peer = hello.addresses.node;
-            self.out.push_back(Output::Event(Event::PeerNotAdmitted { peer }));
+    match request {
+        // An import that was accepted earlier must finish: its source cluster is gone.
+        Request::Join { dissolved_from: Some(cluster), .. } => {
+            cx.document.is_some_and(|config| config.bringing.contains_key(cluster))
         }
+        // These add no member, and `may_ask` checks their sender.
+        Request::Leave | Request::Change(_) | Request::Unbring { .. } => true,
+        _ => false,
+    }
+}
+
+/// Logs an untrusted peer. It may have a cluster of its own and never send a request.
+pub(super) fn report_untrusted(cx: &mut Context<'_>, id: LinkId) {
+    let Some(link) = cx.links.all.get(&id).filter(|_| is_untrusted(cx, id)) else { return };
+    if let (Some(hello), Some(info)) = (&link.hello, &link.info)
+        && info.cluster != cx.identity.cluster
+    {
+        let peer = hello.addresses.node;
+        cx.out.push_back(Output::Event(Event::PeerNotAdmitted { peer }));
     }
 }

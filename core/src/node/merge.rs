@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::conflict::{Inspections, Resolver};
-use super::context::context;
+use super::context::{context, view};
 use super::document::decode_command;
-use super::{Event, Node, Output, State, StopReason};
+use super::{Event, Node, Output, State, StopReason, admission};
 use crate::configuration::{Absorption, ConfigCommand, Rejection};
 use crate::ids::{ClusterId, ConfigVersion, Index, LinkId, LogId, NodeId, Term};
 use crate::marks::sometimes;
@@ -117,7 +117,7 @@ impl Node {
 
     /// The other clusters that this one may merge with.
     pub(super) fn others(&self) -> BTreeMap<ClusterId, Other> {
-        self.clusters_behind(|link| !self.is_untrusted(link))
+        self.clusters_behind(|link| !admission::is_untrusted(view!(self), link))
     }
 
     fn clusters_behind(&self, include: impl Fn(LinkId) -> bool) -> BTreeMap<ClusterId, Other> {

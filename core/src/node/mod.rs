@@ -37,6 +37,7 @@ mod promises;
 mod reach;
 mod readiness;
 mod report;
+mod request_checks;
 mod requests;
 mod restore;
 mod schedule;
@@ -408,7 +409,7 @@ impl Node {
                     self.on_peer_leaving();
                 }
                 self.schedule.dial_at(self.now);
-                self.report_untrusted(link);
+                admission::report_untrusted(context!(self), link);
                 self.merge.resolver.on_contact(self.now, info.cluster);
                 self.on_info(&info);
                 if !self.stopped {

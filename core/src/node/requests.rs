@@ -5,15 +5,13 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::barrier::Barriers;
-use super::context::{View, context, view};
+use super::context::{Context, View, context, view};
 use super::document::encode_command;
-use super::{Command, CommandError, Node, Output, Reply, State};
+use super::{Command, CommandError, Node, Output, Reply, State, admission, request_checks};
 use crate::configuration::{
-    self, Applied, ConfigCommand, Configuration, CopyStatus, OperatorChange, Rejection,
-    RemoveReason, Role, ServerStatus,
+    self, Applied, ConfigCommand, CopyStatus, OperatorChange, Rejection, RemoveReason, ServerStatus,
 };
 use crate::ids::{CommandId, ConfigVersion, Index, LinkId, NodeId, Term};
-use crate::raft;
 use crate::time::Time;
 use crate::wire::{Packet, Request, Response};
 
@@ -109,6 +107,29 @@ impl Requests {
             return cx.state == State::Leaving;
         }
         self.leaving.contains_key(&node) || cx.links.info(node).is_some_and(|info| info.leaving)
+    }
+
+    /// Whoever was told that something is done finds it so at the node that told it.
+    fn tell_applied(&mut self, cx: &mut Context<'_>) {
+        if self.applying.is_empty() {
+            return;
+        }
+        let held = cx.document.map(|document| document.version);
+        let now = cx.now;
+        let there = |(_, version, until): &(CommandId, ConfigVersion, Time)| {
+            held.is_some_and(|held| held >= *version) || now >= *until
+        };
+        let told: Vec<_> = self.applying.extract_if(.., |done| there(done)).collect();
+        for (id, version, _) in told {
+            cx.reply(id, Reply::Done { version });
+        }
+    }
+
+    fn mark_sent(&mut self, now: Time, id: u64, link: Option<LinkId>) {
+        if let Some(pending) = self.pending.get_mut(&id) {
+            pending.lose();
+            pending.sent = Some((link, now));
+        }
     }
 }
 
@@ -214,7 +235,7 @@ impl Node {
     /// Sends what is not out, and gives up what has waited too long.
     pub(super) fn drive_requests(&mut self) {
         let (now, retry) = (self.now, self.config.timings.retry);
-        self.tell_applied();
+        self.requests.tell_applied(context!(self));
         if self.requests.next.is_none_or(|next| now < next) {
             return;
         }
@@ -248,22 +269,6 @@ impl Node {
         self.shards.all.get(log).is_none_or(|held| !held.log().is_leader())
     }
 
-    /// Whoever was told that something is done finds it so at the node that told it.
-    fn tell_applied(&mut self) {
-        if self.requests.applying.is_empty() {
-            return;
-        }
-        let held = self.document.as_ref().map(|document| document.version);
-        let now = self.now;
-        let there = |(_, version, until): &(CommandId, ConfigVersion, Time)| {
-            held.is_some_and(|held| held >= *version) || now >= *until
-        };
-        let told: Vec<_> = self.requests.applying.extract_if(.., |done| there(done)).collect();
-        for (id, version, _) in told {
-            self.reply(id, Reply::Done { version });
-        }
-    }
-
     fn send_pending(&mut self, id: u64) {
         let Some(pending) = self.requests.pending.get(&id) else { return };
         let what = pending.what.clone();
@@ -271,7 +276,7 @@ impl Node {
             return;
         }
         if self.is_coordinator() {
-            self.mark_sent(id, None);
+            self.requests.mark_sent(self.now, id, None);
             let me = self.id();
             self.on_request(me, Waiter::Own(id), what);
             return;
@@ -285,16 +290,8 @@ impl Node {
         let coordinator = self.raft.as_ref().and_then(|raft| raft.leader()).or_else(told);
         let link = coordinator.and_then(|node| self.links.usable(node));
         if let Some(link) = link {
-            self.mark_sent(id, Some(link));
+            self.requests.mark_sent(self.now, id, Some(link));
             self.send_packet(link, &Packet::Request { id, request: what });
-        }
-    }
-
-    fn mark_sent(&mut self, id: u64, link: Option<LinkId>) {
-        let now = self.now;
-        if let Some(pending) = self.requests.pending.get_mut(&id) {
-            pending.lose();
-            pending.sent = Some((link, now));
         }
     }
 
@@ -341,7 +338,7 @@ impl Node {
             self.answer(waiter, Response::NotCoordinator { coordinator });
             return;
         }
-        if !self.admits(link, &what) {
+        if !admission::admits(view!(self), link, &what) {
             // An older release cannot decode the reason; it is in this node's log.
             if self.links.all.get(&link).is_some_and(|l| l.speaks(crate::Protocol::SAFE_DEFAULTS)) {
                 self.answer(waiter, Response::Refused(Rejection::DefaultPassword));
@@ -356,7 +353,7 @@ impl Node {
             self.answer(waiter, Response::NotCoordinator { coordinator: None });
             return;
         };
-        if !self.may_ask(from, &what) {
+        if !request_checks::may_ask(view!(self), from, &what) {
             let server = from.short();
             self.answer(waiter, Response::Refused(Rejection::UnknownServer { server }));
             return;
@@ -407,28 +404,6 @@ impl Node {
         self.propose_for(Owed { to: waiter, leaver }, &command);
     }
 
-    /// Whether `from` may ask for this: everybody may knock, only servers may change something, and
-    /// only what an operator could change, or who leads a shard tells of it; only another cluster's server speaks for that cluster.
-    fn may_ask(&self, from: NodeId, what: &Request) -> bool {
-        let is_server = view!(self).is_server(from);
-        match what {
-            Request::Join { .. } => true,
-            Request::Leave => is_server,
-            Request::Change(ConfigCommand::SetCopy { .. } | ConfigCommand::Born { .. }) => {
-                // Who was taken out may lead a shard until others can.
-                let known = self.identity.known_cluster();
-                is_server || self.links.info(from).is_some_and(|info| info.cluster == known)
-            }
-            Request::Change(command) => is_server && command.is_of_operator(),
-            Request::Dissolve { into: cluster, .. }
-            | Request::Bring { cluster, .. }
-            | Request::GiveWay { cluster, .. }
-            | Request::Unbring { cluster, .. } => {
-                self.links.info(from).is_some_and(|info| info.cluster == Some(*cluster))
-            }
-        }
-    }
-
     /// Proposes on behalf of a waiter; refuses at once what the document as it is would refuse.
     fn propose_for(&mut self, owed: Owed, command: &ConfigCommand) {
         let waiter = owed.to;
@@ -452,13 +427,15 @@ impl Node {
             }
         }
         let said = encode_command(command);
-        let refused = self
-            .expect_not_met(command)
+        let refused = request_checks::expect_not_met(view!(self), command)
             .or_else(|| self.is_leaving_with_all(command))
-            .or_else(|| self.name_in_use(command))
-            .or_else(|| self.last_copy(command))
-            .or_else(|| too_large(&said))
-            .or_else(|| trial.as_ref().and_then(|t| self.masters_away(command, t)));
+            .or_else(|| request_checks::name_in_use(view!(self), command))
+            .or_else(|| request_checks::last_copy(view!(self), command))
+            .or_else(|| request_checks::too_large(&said))
+            .or_else(|| {
+                let is_leaving = |node| self.peer_is_leaving(node);
+                request_checks::masters_away(view!(self), command, trial.as_ref()?, is_leaving)
+            });
         if let Some(rejection) = refused {
             self.answer(waiter, Response::Refused(rejection));
             return;
@@ -481,74 +458,6 @@ impl Node {
         let joins = matches!(command, ConfigCommand::Join { .. });
         (joins && (self.bring.is_to_go() || self.merge.resolver.is_shrinking()))
             .then_some(Rejection::Absorbing)
-    }
-
-    /// A server that is away gives its name to one that joins under it: its disk was lost. One that is here
-    /// is only about to stop, and may hold what nobody else does.
-    fn name_in_use(&self, command: &ConfigCommand) -> Option<Rejection> {
-        let ConfigCommand::Join { node, name, .. } = command else { return None };
-        let (holder, server) = self.document.as_ref()?.by_name(name)?;
-        let here = holder == self.id() || self.links.usable(holder).is_some();
-        (holder != *node && here)
-            .then(|| Rejection::DuplicateName { name: name.clone(), holder: server.addresses.node })
-    }
-
-    /// Of a server that is gone only an operator knows whether it will be back.
-    fn last_copy(&self, command: &ConfigCommand) -> Option<Rejection> {
-        let gone = match command {
-            ConfigCommand::Operator { node, .. } => !self.raft.as_ref()?.is_active(self.now, *node),
-            _ => false,
-        };
-        self.document.as_ref().filter(|_| !gone)?.spare_last_copy(command).err()
-    }
-
-    /// Of those that `--expect` counts each must have written down that it belongs to this cluster.
-    /// One that was let in and never heard of it may join another cluster and be counted there too.
-    fn expect_not_met(&self, command: &ConfigCommand) -> Option<Rejection> {
-        let (raft, document) = (self.raft.as_ref()?, self.document.as_ref()?);
-        if !matches!(command, ConfigCommand::CreateDatabase { .. })
-            || !document.databases.is_empty()
-        {
-            return None;
-        }
-        // A voter has once acknowledged the log, and that it does only as a member for good.
-        let bound = |id: &NodeId| {
-            raft.membership().is_voter(*id) || raft.matched(*id).is_some_and(|m| m > Index::ZERO)
-        };
-        let present = document.servers.keys().filter(|id| bound(id)).count();
-        let (expected, present) =
-            (document.defaults.expect, u32::try_from(present).unwrap_or(u32::MAX));
-        (present < expected).then_some(Rejection::ExpectNotMet { expected, present })
-    }
-
-    /// Taking out a master that is there must leave masters that can decide: with the tie-breaker
-    /// moved to one in reach, half of them are enough.
-    fn masters_away(&self, command: &ConfigCommand, after: &Configuration) -> Option<Rejection> {
-        let node = match command {
-            ConfigCommand::Remove { node, .. }
-            | ConfigCommand::Operator {
-                node,
-                change: OperatorChange::Remove | OperatorChange::Role(Role::Replica),
-                ..
-            } => *node,
-            _ => return None,
-        };
-        let (raft, before) = (self.raft.as_ref()?, self.document.as_ref()?);
-        let now = self.now;
-        if !raft.is_active(now, node) {
-            return None;
-        }
-        // Who neither votes nor has caught up cannot take over.
-        let able = |id: NodeId| raft.membership().is_voter(id) || raft.is_caught_up(now, id);
-        let here = |id: NodeId| raft.is_active(now, id) && able(id);
-        // Whoever is about to stop decides nothing any more, except that this node still does.
-        let stays = |id: NodeId| id == self.id() || here(id) && !self.peer_is_leaving(id);
-        let (there, missing): (Vec<_>, Vec<_>) = after.masters().partition(|(id, _)| stays(*id));
-        if there.len() >= missing.len() && !there.is_empty() {
-            return None;
-        }
-        let missing = missing.into_iter().map(|(_, s)| s.name.clone()).collect();
-        Some(Rejection::MastersAway { name: before.name_of(node), missing })
     }
 
     /// Appends a command to the configuration log if this node leads it.
@@ -695,7 +604,7 @@ impl Node {
             Purpose::Command(command) => match reply {
                 Reply::Done { version } => {
                     self.requests.applying.push((command, version, deadline));
-                    self.tell_applied();
+                    self.requests.tell_applied(context!(self));
                 }
                 other => self.reply(command, other),
             },
@@ -705,11 +614,4 @@ impl Node {
             }
         }
     }
-}
-
-/// Why no entry takes a command that the document would: databases that are brought may come with very many
-/// rules.
-fn too_large(said: &Bytes) -> Option<Rejection> {
-    let (bytes, max) = (said.len(), raft::ENTRY_BYTES_MAX);
-    (bytes > max).then_some(Rejection::DocumentFull { bytes, max })
 }

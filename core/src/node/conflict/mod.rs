@@ -22,9 +22,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use thiserror::Error;
 
-use super::context::context;
+use super::context::{context, view};
 use super::merge::Other;
-use super::{ArchivedShard, CommandError, Node, Output, State, StopReason};
+use super::{ArchivedShard, CommandError, Node, Output, State, StopReason, admission};
 use crate::configuration::{
     self, Absorption, ConfigCommand, Configuration, CopyStatus, Rejection, RemoveReason,
     ServerStatus,
@@ -145,7 +145,9 @@ impl Node {
     }
 
     pub(super) fn on_merge_message(&mut self, link: LinkId, from: NodeId, message: MergeMessage) {
-        let Some(config) = self.document.clone().filter(|_| !self.is_untrusted(link)) else {
+        let Some(config) =
+            self.document.clone().filter(|_| !admission::is_untrusted(view!(self), link))
+        else {
             return;
         };
         let Some(cluster) = self.links.info(from).and_then(|info| info.cluster) else { return };

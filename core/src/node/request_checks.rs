@@ -1,0 +1,112 @@
+//! Checks that the coordinator applies to a request before proposing it.
+//!
+//! Unlike the rules in `configuration::apply`, they depend on links and on replication progress, so
+//! their result is not the same on every node.
+
+use bytes::Bytes;
+
+use super::context::View;
+use crate::configuration::{ConfigCommand, Configuration, OperatorChange, Rejection, Role};
+use crate::ids::{Index, NodeId};
+use crate::raft;
+use crate::wire::Request;
+
+/// Why no entry takes a command that the document would: databases that are brought may come with very many
+/// rules.
+pub(super) fn too_large(said: &Bytes) -> Option<Rejection> {
+    let (bytes, max) = (said.len(), raft::ENTRY_BYTES_MAX);
+    (bytes > max).then_some(Rejection::DocumentFull { bytes, max })
+}
+
+/// Whether `from` may ask for this: everybody may knock, only servers may change something, and
+/// only what an operator could change, or who leads a shard tells of it; only another cluster's server speaks for that cluster.
+pub(super) fn may_ask(cx: &View<'_>, from: NodeId, what: &Request) -> bool {
+    let is_server = cx.is_server(from);
+    match what {
+        Request::Join { .. } => true,
+        Request::Leave => is_server,
+        Request::Change(ConfigCommand::SetCopy { .. } | ConfigCommand::Born { .. }) => {
+            // Who was taken out may lead a shard until others can.
+            let known = cx.identity.known_cluster();
+            is_server || cx.links.info(from).is_some_and(|info| info.cluster == known)
+        }
+        Request::Change(command) => is_server && command.is_of_operator(),
+        Request::Dissolve { into: cluster, .. }
+        | Request::Bring { cluster, .. }
+        | Request::GiveWay { cluster, .. }
+        | Request::Unbring { cluster, .. } => {
+            cx.links.info(from).is_some_and(|info| info.cluster == Some(*cluster))
+        }
+    }
+}
+
+/// A server that is away gives its name to one that joins under it: its disk was lost. One that is here
+/// is only about to stop, and may hold what nobody else does.
+pub(super) fn name_in_use(cx: &View<'_>, command: &ConfigCommand) -> Option<Rejection> {
+    let ConfigCommand::Join { node, name, .. } = command else { return None };
+    let (holder, server) = cx.document?.by_name(name)?;
+    let here = holder == cx.id() || cx.links.usable(holder).is_some();
+    (holder != *node && here)
+        .then(|| Rejection::DuplicateName { name: name.clone(), holder: server.addresses.node })
+}
+
+/// Of a server that is gone only an operator knows whether it will be back.
+pub(super) fn last_copy(cx: &View<'_>, command: &ConfigCommand) -> Option<Rejection> {
+    let gone = match command {
+        ConfigCommand::Operator { node, .. } => !cx.raft?.is_active(cx.now, *node),
+        _ => false,
+    };
+    cx.document.filter(|_| !gone)?.spare_last_copy(command).err()
+}
+
+/// Of those that `--expect` counts each must have written down that it belongs to this cluster.
+/// One that was let in and never heard of it may join another cluster and be counted there too.
+pub(super) fn expect_not_met(cx: &View<'_>, command: &ConfigCommand) -> Option<Rejection> {
+    let (raft, document) = (cx.raft?, cx.document?);
+    if !matches!(command, ConfigCommand::CreateDatabase { .. }) || !document.databases.is_empty() {
+        return None;
+    }
+    // A voter has once acknowledged the log, and that it does only as a member for good.
+    let bound = |id: &NodeId| {
+        raft.membership().is_voter(*id) || raft.matched(*id).is_some_and(|m| m > Index::ZERO)
+    };
+    let present = document.servers.keys().filter(|id| bound(id)).count();
+    let (expected, present) =
+        (document.defaults.expect, u32::try_from(present).unwrap_or(u32::MAX));
+    (present < expected).then_some(Rejection::ExpectNotMet { expected, present })
+}
+
+/// Taking out a master that is there must leave masters that can decide: with the tie-breaker
+/// moved to one in reach, half of them are enough.
+pub(super) fn masters_away(
+    cx: &View<'_>,
+    command: &ConfigCommand,
+    after: &Configuration,
+    is_leaving: impl Fn(NodeId) -> bool,
+) -> Option<Rejection> {
+    let node = match command {
+        ConfigCommand::Remove { node, .. }
+        | ConfigCommand::Operator {
+            node,
+            change: OperatorChange::Remove | OperatorChange::Role(Role::Replica),
+            ..
+        } => *node,
+        _ => return None,
+    };
+    let (raft, before) = (cx.raft?, cx.document?);
+    let now = cx.now;
+    if !raft.is_active(now, node) {
+        return None;
+    }
+    // Who neither votes nor has caught up cannot take over.
+    let able = |id: NodeId| raft.membership().is_voter(id) || raft.is_caught_up(now, id);
+    let here = |id: NodeId| raft.is_active(now, id) && able(id);
+    // Whoever is about to stop decides nothing any more, except that this node still does.
+    let stays = |id: NodeId| id == cx.id() || here(id) && !is_leaving(id);
+    let (there, missing): (Vec<_>, Vec<_>) = after.masters().partition(|(id, _)| stays(*id));
+    if there.len() >= missing.len() && !there.is_empty() {
+        return None;
+    }
+    let missing = missing.into_iter().map(|(_, s)| s.name.clone()).collect();
+    Some(Rejection::MastersAway { name: before.name_of(node), missing })
+}
