@@ -1,13 +1,15 @@
 //! Advice for an operator whose cluster has lost its quorum.
 
-use core::fmt;
 use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Node, State};
+use super::State;
+use super::context::View;
+use super::joining::Joining;
 use crate::configuration::Absorption;
 use crate::ids::NodeId;
+use core::fmt;
 
 /// How to restore service if the missing voters cannot return.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -69,67 +71,63 @@ impl fmt::Display for RecoveryAdvice {
     }
 }
 
-impl Node {
-    /// Advice from a member that cannot reach the voters in `missing`.
-    pub(super) fn recovery_advice(&self, missing: &[NodeId]) -> Option<RecoveryAdvice> {
-        let config = self.present().filter(|_| !missing.is_empty())?;
-        let (membership, peers) = (self.raft.as_ref()?.membership(), self.links.peers());
-        let mut members = peers.values().filter(|(_, info)| info.cluster == Some(config.cluster));
-        if members.any(|(_, info)| info.coordinator.is_some()) {
-            return None; // Only this node is cut off; recovering would create a second cluster.
-        }
-        let is_survivor = |node: &NodeId| match peers.get(node) {
-            Some((_, info)) => info.cluster == Some(config.cluster) && !missing.contains(node),
-            None => *node == self.id() && !self.was_told_out(),
-        };
-        let mut survivors: Vec<NodeId> =
-            config.servers.keys().copied().filter(is_survivor).collect();
-        // Only replicated facts are used, so that all survivors name the same server.
-        survivors.sort_by_cached_key(|node| {
-            let copies = config.shards().filter_map(|shard| shard.shard.copies.get(node));
-            Reverse((copies.filter(|copy| copy.is_whole()).count(), membership.is_voter(*node)))
-        });
-        let empty_peers = || {
-            let empty = peers.iter().filter(|(_, (_, info))| {
-                info.cluster != Some(config.cluster) && info.databases == 0
-            });
-            empty.filter_map(|(node, _)| self.links.hello(*node))
-        };
-        let wiped = missing.iter().filter_map(|node| config.servers.get(node)).filter(|server| {
-            empty_peers().any(|peer| {
-                peer.name == server.name || peer.addresses.node == server.addresses.node
-            })
-        });
-        let successor =
-            peers.values().find(|(_, info)| info.your_cluster == Some(Absorption::Abandoned));
-        Some(RecoveryAdvice {
-            cluster: config.cluster.short(),
-            survivors: survivors.into_iter().map(|node| config.name_of(node)).collect(),
-            wiped: wiped.map(|server| server.name.clone()).collect(),
-            recovered_as: successor.and_then(|(_, info)| info.cluster).map(|id| id.to_string()),
-        })
+/// Advice from a member that cannot reach the voters in `missing`.
+pub(super) fn recovery_advice(
+    cx: &View<'_>,
+    joining: &Joining,
+    missing: &[NodeId],
+) -> Option<RecoveryAdvice> {
+    let config = cx.present().filter(|_| !missing.is_empty())?;
+    let (membership, peers) = (cx.raft?.membership(), cx.links.peers());
+    let mut members = peers.values().filter(|(_, info)| info.cluster == Some(config.cluster));
+    if members.any(|(_, info)| info.coordinator.is_some()) {
+        return None; // Only this node is cut off; recovering would create a second cluster.
     }
+    let is_survivor = |node: &NodeId| match peers.get(node) {
+        Some((_, info)) => info.cluster == Some(config.cluster) && !missing.contains(node),
+        None => *node == cx.id() && !joining.was_told_out(cx),
+    };
+    let mut survivors: Vec<NodeId> = config.servers.keys().copied().filter(is_survivor).collect();
+    // Only replicated facts are used, so that all survivors name the same server.
+    survivors.sort_by_cached_key(|node| {
+        let copies = config.shards().filter_map(|shard| shard.shard.copies.get(node));
+        Reverse((copies.filter(|copy| copy.is_whole()).count(), membership.is_voter(*node)))
+    });
+    let empty_peers = || {
+        let empty = peers
+            .iter()
+            .filter(|(_, (_, info))| info.cluster != Some(config.cluster) && info.databases == 0);
+        empty.filter_map(|(node, _)| cx.links.hello(*node))
+    };
+    let wiped = missing.iter().filter_map(|node| config.servers.get(node)).filter(|server| {
+        empty_peers()
+            .any(|peer| peer.name == server.name || peer.addresses.node == server.addresses.node)
+    });
+    let successor =
+        peers.values().find(|(_, info)| info.your_cluster == Some(Absorption::Abandoned));
+    Some(RecoveryAdvice {
+        cluster: config.cluster.short(),
+        survivors: survivors.into_iter().map(|node| config.name_of(node)).collect(),
+        wiped: wiped.map(|server| server.name.clone()).collect(),
+        recovered_as: successor.and_then(|(_, info)| info.cluster).map(|id| id.to_string()),
+    })
+}
 
-    /// Advice from a new node that cannot join because the cluster it found has no coordinator.
-    pub(super) fn join_advice(&self) -> Option<RecoveryAdvice> {
-        let peers = self.links.peers();
-        let leaderless = peers.values().all(|(_, info)| info.coordinator.is_none());
-        if self.state != State::Joining
-            || self.raft.is_some()
-            || !leaderless
-            || !self.joining.is_stalled()
-        {
-            return None;
-        }
-        let members = peers.iter().filter_map(|(node, (_, info))| {
-            let hello = self.links.hello(*node)?;
-            Some((Reverse((info.version, hello.last_index)), *node, info.cluster?, &hello.name))
-        });
-        let mut members: Vec<_> = members.collect();
-        members.sort();
-        let (_, _, cluster, _) = *members.first()?;
-        members.retain(|(_, _, of, _)| *of == cluster);
-        let survivors = members.into_iter().map(|(.., name)| name.clone()).collect();
-        Some(RecoveryAdvice { cluster: cluster.short(), survivors, ..RecoveryAdvice::default() })
+/// Advice from a new node that cannot join because the cluster it found has no coordinator.
+pub(super) fn join_advice(cx: &View<'_>, joining: &Joining) -> Option<RecoveryAdvice> {
+    let peers = cx.links.peers();
+    let leaderless = peers.values().all(|(_, info)| info.coordinator.is_none());
+    if cx.state != State::Joining || cx.raft.is_some() || !leaderless || !joining.is_stalled() {
+        return None;
     }
+    let members = peers.iter().filter_map(|(node, (_, info))| {
+        let hello = cx.links.hello(*node)?;
+        Some((Reverse((info.version, hello.last_index)), *node, info.cluster?, &hello.name))
+    });
+    let mut members: Vec<_> = members.collect();
+    members.sort();
+    let (_, _, cluster, _) = *members.first()?;
+    members.retain(|(_, _, of, _)| *of == cluster);
+    let survivors = members.into_iter().map(|(.., name)| name.clone()).collect();
+    Some(RecoveryAdvice { cluster: cluster.short(), survivors, ..RecoveryAdvice::default() })
 }

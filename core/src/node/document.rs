@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::context::view;
 use super::{Event, Node, Output, State, StopReason};
 use crate::configuration::{self, Applied, ConfigCommand, Configuration, Rejection};
 use crate::ids::LogId;
@@ -179,6 +180,6 @@ impl Node {
         });
         let infos = self.links.all.values().filter(|link| link.usable());
         let mut infos = infos.filter_map(|link| link.info.as_ref());
-        known || infos.any(|info| info.you_were_removed && self.says_out(info))
+        known || infos.any(|info| info.you_were_removed && self.joining.says_out(view!(self), info))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::context::{context, view};
+use super::context::{Context, View, context, view};
 use super::persist::Then;
 use super::{Event, Node, Output, State};
 use crate::configuration::{self, ConfigCommand, OperatorChange, Rejection};
@@ -49,6 +49,67 @@ impl Joining {
         if self.asked.is_some_and(|(_, over, _)| over == link) {
             self.asked = None;
             self.next = now;
+        }
+    }
+
+    /// Whether a peer knows that this node is not in the configuration of its cluster. Of two that know
+    /// the same version, both know who is in it.
+    pub(super) fn says_out(&self, cx: &View<'_>, info: &Info) -> bool {
+        info.cluster.is_some()
+            && info.cluster == cx.identity.cluster
+            && !info.you_are_member
+            && self.tells_membership(cx, info.version)
+    }
+
+    /// Whether a configuration of this version tells who is in it now, as far as this node knows.
+    fn tells_membership(&self, cx: &View<'_>, version: ConfigVersion) -> bool {
+        let held = cx.document.map(|d| d.version).unwrap_or_default();
+        version > ConfigVersion::ZERO && version >= held.max(self.since)
+    }
+
+    /// Whether that is the last that this node has heard of it: whoever said so may be gone.
+    pub(super) fn was_told_out(&self, cx: &View<'_>) -> bool {
+        self.tells_membership(cx, self.out_at)
+    }
+
+    /// The link to the coordinator, as far as peers say who that is, else to any member; and of which
+    /// cluster.
+    fn whom_to_ask(&self, cx: &View<'_>) -> Option<(LinkId, ClusterId)> {
+        let peers = cx.links.peers();
+        let members = || peers.iter().filter(|(_, (_, info))| wants_to_join(cx, info.cluster));
+        // Of several clusters one that can let somebody in, in turn if they refuse; then the one that
+        // lists this node already, for it waits for it; then the smallest id, so that nodes started
+        // together do not spread.
+        let rank = |info: &Info| {
+            let cluster = info.cluster?;
+            let refused = self.refused_by.contains(&cluster);
+            Some((info.coordinator.is_none(), refused, !info.you_are_member, cluster))
+        };
+        let (.., cluster) = members().filter_map(|(_, (_, info))| rank(info)).min()?;
+        let of_it = || members().filter(|(_, (_, info))| info.cluster == Some(cluster));
+        let coordinator = of_it()
+            .filter_map(|(_, (_, info))| Some((info.version, info.coordinator?.0)))
+            .max()
+            .and_then(|(_, node)| Some(peers.get(&node)?.0));
+        // Asking a member that is not the coordinator tells at least who is.
+        let link = coordinator.or_else(|| of_it().map(|(_, (link, _))| *link).next())?;
+        Some((link, cluster))
+    }
+
+    /// The cluster that was asked has refused: the others first, until all have.
+    fn note_refusal(&mut self, cx: &View<'_>) {
+        self.refused_by.extend(self.asked_of);
+        let peers = cx.links.peers();
+        let mut open = peers.values().filter_map(|(_, info)| info.cluster.zip(info.coordinator));
+        if open.all(|(cluster, _)| self.refused_by.contains(&cluster)) {
+            self.refused_by.clear();
+        }
+    }
+
+    fn tell_refusal(&mut self, cx: &mut Context<'_>, rejection: &Rejection) {
+        if self.refused.as_ref() != Some(rejection) {
+            self.refused = Some(rejection.clone());
+            cx.out.push_back(Output::Event(Event::JoinRefused(rejection.clone())));
         }
     }
 }
@@ -108,7 +169,8 @@ impl Node {
             return;
         }
         let peers = self.links.peers();
-        if peers.values().any(|(_, info)| self.wants_to_join(info.cluster) && !info.damaged) {
+        if peers.values().any(|(_, info)| wants_to_join(view!(self), info.cluster) && !info.damaged)
+        {
             self.set_state(State::Joining);
             self.joining.next = self.now;
         }
@@ -117,29 +179,9 @@ impl Node {
     fn on_info_of_own_cluster(&mut self, info: &Info) {
         // One that an operator took out while it ran stops when it may: see `notice_removal`.
         let by_operator = info.you_were_removed && self.state == State::Member;
-        if self.says_out(info) && !by_operator {
+        if self.joining.says_out(view!(self), info) && !by_operator {
             self.knock_again(info.version);
         }
-    }
-
-    /// Whether a peer knows that this node is not in the configuration of its cluster. Of two that know
-    /// the same version, both know who is in it.
-    pub(super) fn says_out(&self, info: &Info) -> bool {
-        info.cluster.is_some()
-            && info.cluster == self.identity.cluster
-            && !info.you_are_member
-            && self.tells_membership(info.version)
-    }
-
-    /// Whether a configuration of this version tells who is in it now, as far as this node knows.
-    fn tells_membership(&self, version: ConfigVersion) -> bool {
-        let held = self.document.as_ref().map(|d| d.version).unwrap_or_default();
-        version > ConfigVersion::ZERO && version >= held.max(self.joining.since)
-    }
-
-    /// Whether that is the last that this node has heard of it: whoever said so may be gone.
-    pub(super) fn was_told_out(&self) -> bool {
-        self.tells_membership(self.joining.out_at)
     }
 
     /// A configuration of this version does not have this node in it: it asks to be let in again.
@@ -177,9 +219,9 @@ impl Node {
             self.joining.next = now + retry;
             return;
         }
-        let Some((link, cluster)) = self.whom_to_ask() else {
+        let Some((link, cluster)) = self.joining.whom_to_ask(view!(self)) else {
             self.joining.next = now + retry;
-            if self.identity.cluster.is_none() && self.nobody_to_join() {
+            if self.identity.cluster.is_none() && nobody_to_join(view!(self)) {
                 self.set_state(State::Discovering);
                 self.discovery.begin(now);
             }
@@ -214,60 +256,7 @@ impl Node {
             Ok(_) => {
                 let _ = self.propose(&command);
             }
-            Err(rejection) => self.tell_refusal(&rejection),
-        }
-    }
-
-    fn tell_refusal(&mut self, rejection: &Rejection) {
-        if self.joining.refused.as_ref() != Some(rejection) {
-            self.joining.refused = Some(rejection.clone());
-            self.out.push_back(Output::Event(Event::JoinRefused(rejection.clone())));
-        }
-    }
-
-    fn wants_to_join(&self, cluster: Option<ClusterId>) -> bool {
-        let awaited = self.config.brings_to.filter(|_| self.identity.brings.is_some());
-        match self.identity.cluster.or(awaited) {
-            Some(only) => cluster == Some(only),
-            None => cluster.is_some(),
-        }
-    }
-
-    fn nobody_to_join(&self) -> bool {
-        !self.links.peers().values().any(|(_, info)| self.wants_to_join(info.cluster))
-    }
-
-    /// The link to the coordinator, as far as peers say who that is, else to any member; and of which
-    /// cluster.
-    fn whom_to_ask(&self) -> Option<(LinkId, ClusterId)> {
-        let peers = self.links.peers();
-        let members = || peers.iter().filter(|(_, (_, info))| self.wants_to_join(info.cluster));
-        // Of several clusters one that can let somebody in, in turn if they refuse; then the one that
-        // lists this node already, for it waits for it; then the smallest id, so that nodes started
-        // together do not spread.
-        let rank = |info: &Info| {
-            let cluster = info.cluster?;
-            let refused = self.joining.refused_by.contains(&cluster);
-            Some((info.coordinator.is_none(), refused, !info.you_are_member, cluster))
-        };
-        let (.., cluster) = members().filter_map(|(_, (_, info))| rank(info)).min()?;
-        let of_it = || members().filter(|(_, (_, info))| info.cluster == Some(cluster));
-        let coordinator = of_it()
-            .filter_map(|(_, (_, info))| Some((info.version, info.coordinator?.0)))
-            .max()
-            .and_then(|(_, node)| Some(peers.get(&node)?.0));
-        // Asking a member that is not the coordinator tells at least who is.
-        let link = coordinator.or_else(|| of_it().map(|(_, (link, _))| *link).next())?;
-        Some((link, cluster))
-    }
-
-    /// The cluster that was asked has refused: the others first, until all have.
-    fn note_refusal(&mut self) {
-        self.joining.refused_by.extend(self.joining.asked_of);
-        let peers = self.links.peers();
-        let mut open = peers.values().filter_map(|(_, info)| info.cluster.zip(info.coordinator));
-        if open.all(|(cluster, _)| self.joining.refused_by.contains(&cluster)) {
-            self.joining.refused_by.clear();
+            Err(rejection) => self.joining.tell_refusal(context!(self), &rejection),
         }
     }
 
@@ -298,8 +287,8 @@ impl Node {
                 }
             }
             Response::Refused(rejection) => {
-                self.note_refusal();
-                self.tell_refusal(rejection);
+                self.joining.note_refusal(view!(self));
+                self.joining.tell_refusal(context!(self), rejection);
             }
             Response::Unknown => self.joining.next = self.now,
         }
@@ -327,4 +316,16 @@ impl Node {
         self.open_log(RecoveredLog::default());
         self.set_state(State::Member);
     }
+}
+
+fn wants_to_join(cx: &View<'_>, cluster: Option<ClusterId>) -> bool {
+    let awaited = cx.config.brings_to.filter(|_| cx.identity.brings.is_some());
+    match cx.identity.cluster.or(awaited) {
+        Some(only) => cluster == Some(only),
+        None => cluster.is_some(),
+    }
+}
+
+fn nobody_to_join(cx: &View<'_>) -> bool {
+    !cx.links.peers().values().any(|(_, info)| wants_to_join(cx, info.cluster))
 }

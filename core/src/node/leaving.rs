@@ -161,7 +161,9 @@ impl Node {
 
     pub(super) fn is_released_from(&self, log: LogId) -> bool {
         let peers = self.links.peers();
-        peers.values().any(|(_, info)| info.released.contains(&log) && self.says_out(info))
+        peers.values().any(|(_, info)| {
+            info.released.contains(&log) && self.joining.says_out(view!(self), info)
+        })
     }
 
     /// Whether some shard needs the vote of this node, and may soon do without. One that no other server
@@ -265,7 +267,9 @@ impl Node {
             own.registration == Registration::Dynamic && document.version < self.leaving.left_in
         };
         let mut infos = self.links.all.values().filter_map(|link| link.info.as_ref());
-        own.is_none_or(let_go) || self.was_told_out() || infos.any(|info| self.says_out(info))
+        own.is_none_or(let_go)
+            || self.joining.was_told_out(view!(self))
+            || infos.any(|info| self.joining.says_out(view!(self), info))
     }
 
     pub(super) fn finish_leaving(&mut self, reason: StopReason) {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use super::advice;
 use super::context::view;
 use super::{Event, NoQuorum, Node, Output, State, Status, discovery};
 use crate::configuration::Rejection;
@@ -177,7 +178,7 @@ impl Node {
         let enough = |tie: NodeId| {
             crate::raft::Quorum::of(raft.membership()).is_met(|node| here(node) || node == tie)
         };
-        let advice = self.recovery_advice(&missing).map(Box::new);
+        let advice = advice::recovery_advice(view!(self), &self.joining, &missing).map(Box::new);
         let mut names: Vec<String> = missing.into_iter().map(name).collect();
         names.sort();
         Some(NoQuorum {
@@ -229,7 +230,7 @@ impl Node {
             seed_sources: self.config.seed_sources.clone(),
             bootstrap_blocker: discovery::bootstrap_blocker(view!(self), &self.dialer),
             join_refused: self.joining.refused.clone(),
-            join_advice: self.join_advice(),
+            join_advice: advice::join_advice(view!(self), &self.joining),
             split_with: self.merge.split_with.keys().copied().collect(),
             clashes: (self.merge.split_with.iter())
                 .filter_map(|(other, clash)| Some((*other, clash.as_ref()?.to_string())))

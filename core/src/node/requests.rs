@@ -284,7 +284,10 @@ impl Node {
         // Who is out hears no leader, and others tell it who is.
         let told = || {
             let peers = self.links.peers();
-            let mut infos = peers.values().map(|(_, info)| info).filter(|info| self.says_out(info));
+            let mut infos = peers
+                .values()
+                .map(|(_, info)| info)
+                .filter(|info| self.joining.says_out(view!(self), info));
             infos.find_map(|info| info.coordinator).map(|(node, _)| node)
         };
         let coordinator = self.raft.as_ref().and_then(|raft| raft.leader()).or_else(told);
