@@ -9,7 +9,10 @@ use std::collections::BTreeSet;
 use serde::Deserialize;
 use thiserror::Error;
 
-use super::context::view;
+use super::context::{View, view};
+use super::copies::Copies;
+use super::detector::Detector;
+use super::shards::Shards;
 use super::{NoQuorum, Node, State};
 use crate::configuration::{Configuration, CopyStatus, Rejection, Server, ServerStatus, ShardRef};
 use crate::copies::CopyState;
@@ -72,6 +75,82 @@ pub enum NotReady {
     },
 }
 
+/// Evaluates the health of single shards.
+struct ShardHealth<'a> {
+    cx: &'a View<'a>,
+    shards: &'a Shards,
+    copies: &'a Copies,
+    detector: &'a Detector,
+}
+
+impl ShardHealth<'_> {
+    /// Whether the copy on `node` is `ONLINE` and is not known to have failed.
+    fn has_usable_copy(&self, shard: ShardRef<'_>, node: NodeId) -> bool {
+        shard.shard.copies.get(&node) == Some(&CopyStatus::Online)
+            && self
+                .copies
+                .report_of(self.cx, self.shards, shard.shard.log, node)
+                .is_none_or(|r| r.state == CopyState::Whole)
+    }
+
+    /// Whether the local copy is behind, and the shard is healthy enough for it to catch up.
+    fn is_catching_up(&self, shard: ShardRef<'_>) -> bool {
+        let (me, local) = (self.cx.id(), self.shards.shard(shard.shard.log));
+        match shard.shard.copies.get(&me) {
+            None | Some(CopyStatus::Offline) => return false,
+            Some(CopyStatus::NotAvailable) if !shard.database.settings.auto_deploy => return false,
+            Some(_) => {}
+        }
+        if self.has_usable_copy(shard, me) && local.is_some_and(|copy| copy.has_caught_up()) {
+            return false;
+        }
+        // Judge by the configuration: right after a start, some links may still be missing.
+        let is_up = |node: NodeId| {
+            shard.document.servers.get(&node).is_some_and(|s| s.status == ServerStatus::Online)
+        };
+        self.has_shard_quorum(shard, is_up)
+            && shard.holders().any(|node| node != me && self.has_usable_copy(shard, node))
+    }
+
+    /// The local replica of the shard's log, if it is a member and so hears from the leader.
+    fn replica_of(&self, shard: ShardRef<'_>) -> Option<&Raft> {
+        let raft = self.shards.shard(shard.shard.log)?.log();
+        let me = self.cx.id();
+        (shard.shard.copies.contains_key(&me) && raft.membership().contains(me)).then_some(raft)
+    }
+
+    fn has_shard_quorum(&self, shard: ShardRef<'_>, is_up: impl Fn(NodeId) -> bool) -> bool {
+        match self.replica_of(shard) {
+            Some(raft) => Quorum::of(raft.membership()).is_met(is_up),
+            // Half is enough with the tie-breaker, which only members of the log know.
+            None => {
+                let voters = expected_voters(shard);
+                voters.iter().filter(|node| is_up(**node)).count() * 2 >= voters.len()
+            }
+        }
+    }
+
+    fn can_serve(&self, shard: ShardRef<'_>, traffic: ReadyFor) -> bool {
+        let reachable = |node| self.detector.is_reachable(self.cx, node);
+        let any_copy = shard.holders().any(|n| reachable(n) && self.has_usable_copy(shard, n));
+        if traffic == ReadyFor::Read && !shard.reads_are_linearizable() {
+            return any_copy;
+        }
+        let replica = self.replica_of(shard);
+        let has_leader = replica.is_none_or(|raft| raft.leader().is_some());
+        if !any_copy || !has_leader || !self.has_shard_quorum(shard, reachable) {
+            return false;
+        }
+        if traffic == ReadyFor::Read {
+            return true;
+        }
+        let voters =
+            replica.map_or_else(|| expected_voters(shard), |raft| raft.membership().voters());
+        let needed = shard.write_quorum().copies(voters.len());
+        voters.iter().filter(|node| reachable(**node)).count() >= needed
+    }
+}
+
 impl Node {
     /// Checks that this node can serve `traffic`, in general or for every shard of `database`.
     ///
@@ -84,12 +163,18 @@ impl Node {
         }
         let shards =
             || config.shards().filter(|shard| database.is_none_or(|n| n == shard.database_name));
-        let behind = shards().filter(|shard| self.is_catching_up(*shard)).count();
+        let health = ShardHealth {
+            cx: view!(self),
+            shards: &self.shards,
+            copies: &self.copies,
+            detector: &self.detector,
+        };
+        let behind = shards().filter(|shard| health.is_catching_up(*shard)).count();
         if behind > 0 {
             return Err(NotReady::CatchingUp(behind));
         }
         let total = shards().count();
-        let unavailable = shards().filter(|shard| !self.can_serve(*shard, traffic)).count();
+        let unavailable = shards().filter(|shard| !health.can_serve(*shard, traffic)).count();
         if unavailable > 0 && (unavailable == total || database.is_some()) {
             return Err(NotReady::Unavailable { unavailable, total });
         }
@@ -125,72 +210,6 @@ impl Node {
             return Err(NotReady::Expecting { expected, missing });
         }
         Ok(config)
-    }
-
-    /// Whether the copy on `node` is `ONLINE` and is not known to have failed.
-    fn has_usable_copy(&self, shard: ShardRef<'_>, node: NodeId) -> bool {
-        shard.shard.copies.get(&node) == Some(&CopyStatus::Online)
-            && self
-                .copies
-                .report_of(view!(self), &self.shards, shard.shard.log, node)
-                .is_none_or(|r| r.state == CopyState::Whole)
-    }
-
-    /// Whether the local copy is behind, and the shard is healthy enough for it to catch up.
-    fn is_catching_up(&self, shard: ShardRef<'_>) -> bool {
-        let (me, local) = (self.id(), self.shard(shard.shard.log));
-        match shard.shard.copies.get(&me) {
-            None | Some(CopyStatus::Offline) => return false,
-            Some(CopyStatus::NotAvailable) if !shard.database.settings.auto_deploy => return false,
-            Some(_) => {}
-        }
-        if self.has_usable_copy(shard, me) && local.is_some_and(|copy| copy.has_caught_up()) {
-            return false;
-        }
-        // Judge by the configuration: right after a start, some links may still be missing.
-        let is_up = |node: NodeId| {
-            shard.document.servers.get(&node).is_some_and(|s| s.status == ServerStatus::Online)
-        };
-        self.has_shard_quorum(shard, is_up)
-            && shard.holders().any(|node| node != me && self.has_usable_copy(shard, node))
-    }
-
-    /// The local replica of the shard's log, if it is a member and so hears from the leader.
-    fn replica_of(&self, shard: ShardRef<'_>) -> Option<&Raft> {
-        let raft = self.shard(shard.shard.log)?.log();
-        let me = self.id();
-        (shard.shard.copies.contains_key(&me) && raft.membership().contains(me)).then_some(raft)
-    }
-
-    fn has_shard_quorum(&self, shard: ShardRef<'_>, is_up: impl Fn(NodeId) -> bool) -> bool {
-        match self.replica_of(shard) {
-            Some(raft) => Quorum::of(raft.membership()).is_met(is_up),
-            // Half is enough with the tie-breaker, which only members of the log know.
-            None => {
-                let voters = expected_voters(shard);
-                voters.iter().filter(|node| is_up(**node)).count() * 2 >= voters.len()
-            }
-        }
-    }
-
-    fn can_serve(&self, shard: ShardRef<'_>, traffic: ReadyFor) -> bool {
-        let reachable = |node| self.detector.is_reachable(view!(self), node);
-        let any_copy = shard.holders().any(|n| reachable(n) && self.has_usable_copy(shard, n));
-        if traffic == ReadyFor::Read && !shard.reads_are_linearizable() {
-            return any_copy;
-        }
-        let replica = self.replica_of(shard);
-        let has_leader = replica.is_none_or(|raft| raft.leader().is_some());
-        if !any_copy || !has_leader || !self.has_shard_quorum(shard, reachable) {
-            return false;
-        }
-        if traffic == ReadyFor::Read {
-            return true;
-        }
-        let voters =
-            replica.map_or_else(|| expected_voters(shard), |raft| raft.membership().voters());
-        let needed = shard.write_quorum().copies(voters.len());
-        voters.iter().filter(|node| reachable(**node)).count() >= needed
     }
 }
 
