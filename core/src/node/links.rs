@@ -6,10 +6,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
-use super::context::{context, view};
+use super::context::{View, context, view};
 use super::persist::Then;
+use super::shards::Shards;
 use super::sql::local_shards;
-use super::{Event, Node, Output, StopReason};
+use super::{Event, Node, Output, StopReason, promises};
 use crate::configuration::Addresses;
 use crate::faults::{self, Fault};
 use crate::ids::{ConfigVersion, Index, LinkId, LogId, NodeId, Start, Term};
@@ -232,23 +233,6 @@ impl Node {
         self.coordinator.look_again();
     }
 
-    /// The starts of `peer` that are known here: acknowledged by this node, durably or about to be,
-    /// and by the cluster.
-    fn known_starts(&self, peer: NodeId) -> impl Iterator<Item = Start> {
-        let links = &self.links;
-        let document = self.document.as_ref();
-        let told = document.and_then(|document| document.last_start(peer));
-        let own = [links.remembering.get(&peer), links.peer_starts.get(&peer)];
-        own.into_iter().flatten().copied().chain(told)
-    }
-
-    /// The last start that is known here and cannot be in the past of a peer that says `hello`. The
-    /// last one alone would not do: a directory that was put back may have been started more often
-    /// since than the one that it took the place of.
-    fn contradiction(&self, peer: NodeId, hello: &Hello) -> Option<Start> {
-        self.known_starts(peer).filter(|start| hello.contradicts(*start)).max()
-    }
-
     fn send_hello(&mut self, link: LinkId) {
         if !self.identity.started() {
             return; // A crash would take this start back; the hello follows when it is durable.
@@ -257,26 +241,15 @@ impl Node {
         else {
             return;
         };
-        let contradiction = theirs.and_then(|hello| self.contradiction(peer, hello));
-        let acknowledged = self.acknowledged_by(peer);
-        let remembered = contradiction.or_else(|| self.known_starts(peer).max());
+        let contradiction = theirs.and_then(|hello| contradiction(view!(self), peer, hello));
+        let acknowledged = acknowledged_by(view!(self), peer);
+        let remembered = contradiction.or_else(|| known_starts(view!(self), peer).max());
         let hello = Hello { remembered, acknowledged, ..view!(self).hello() };
         self.send_packet(link, &Packet::Hello(hello));
     }
 
-    /// What `peer` has acknowledged in the configuration log, as far as this node can tell.
-    fn acknowledged_by(&self, peer: NodeId) -> Option<Acknowledged> {
-        let (raft, cluster) = self.raft.as_ref().zip(self.identity.cluster)?;
-        let matched = raft.matched(peer).filter(|index| *index > Index::ZERO);
-        let matched = matched.map(|index| (raft.term(), index));
-        // Nobody becomes a voter before it holds the log: that much all members know of it.
-        let votes = || raft.membership().is_voter(peer).then_some((Term(1), Index(1)));
-        let (term, index) = matched.or_else(votes)?;
-        Some(Acknowledged { cluster, term, index })
-    }
-
     pub(super) fn on_hello(&mut self, id: LinkId, hello: Hello) {
-        if let Some(reason) = self.stale_by(&hello) {
+        if let Some(reason) = stale_by(view!(self), &self.shards, &hello) {
             self.stop_as_stale(id, reason);
             return;
         }
@@ -302,7 +275,7 @@ impl Node {
         else {
             return false;
         };
-        if self.contradiction(peer, hello).is_none() {
+        if contradiction(view!(self), peer, hello).is_none() {
             return false;
         }
         if let Some(link) = self.links.all.get_mut(&id) {
@@ -417,19 +390,6 @@ impl Node {
         }
     }
 
-    /// Whether the peer's hello shows that this directory is an old copy or a second one.
-    fn stale_by(&self, hello: &Hello) -> Option<StaleReason> {
-        if let Some(start) = hello.remembered
-            && !self.identity.knows_start(start)
-        {
-            return Some(StaleReason::UnknownStart(start));
-        }
-        let said = hello.acknowledged?;
-        let (term, held) = self.end_of(said.cluster, LogId::CONFIGURATION)?;
-        let shrank = term < said.term || (term == said.term && held < said.index);
-        shrank.then_some(StaleReason::LogShrank { acknowledged: said.index, held })
-    }
-
     /// This directory is an old copy or a second one, as the peer on `link` has shown.
     pub(super) fn stop_as_stale(&mut self, link: LinkId, reason: StaleReason) {
         self.send_packet(link, &Packet::Stale(reason));
@@ -453,4 +413,45 @@ impl Node {
             self.close(link);
         }
     }
+}
+
+/// The starts of `peer` that are known here: acknowledged by this node, durably or about to be,
+/// and by the cluster.
+fn known_starts(cx: &View<'_>, peer: NodeId) -> impl Iterator<Item = Start> {
+    let links = &cx.links;
+    let document = cx.document;
+    let told = document.and_then(|document| document.last_start(peer));
+    let own = [links.remembering.get(&peer), links.peer_starts.get(&peer)];
+    own.into_iter().flatten().copied().chain(told)
+}
+
+/// The last start that is known here and cannot be in the past of a peer that says `hello`. The
+/// last one alone would not do: a directory that was put back may have been started more often
+/// since than the one that it took the place of.
+fn contradiction(cx: &View<'_>, peer: NodeId, hello: &Hello) -> Option<Start> {
+    known_starts(cx, peer).filter(|start| hello.contradicts(*start)).max()
+}
+
+/// What `peer` has acknowledged in the configuration log, as far as this node can tell.
+fn acknowledged_by(cx: &View<'_>, peer: NodeId) -> Option<Acknowledged> {
+    let (raft, cluster) = cx.raft.zip(cx.identity.cluster)?;
+    let matched = raft.matched(peer).filter(|index| *index > Index::ZERO);
+    let matched = matched.map(|index| (raft.term(), index));
+    // Nobody becomes a voter before it holds the log: that much all members know of it.
+    let votes = || raft.membership().is_voter(peer).then_some((Term(1), Index(1)));
+    let (term, index) = matched.or_else(votes)?;
+    Some(Acknowledged { cluster, term, index })
+}
+
+/// Whether the peer's hello shows that this directory is an old copy or a second one.
+fn stale_by(cx: &View<'_>, shards: &Shards, hello: &Hello) -> Option<StaleReason> {
+    if let Some(start) = hello.remembered
+        && !cx.identity.knows_start(start)
+    {
+        return Some(StaleReason::UnknownStart(start));
+    }
+    let said = hello.acknowledged?;
+    let (term, held) = promises::end_of(cx, shards, said.cluster, LogId::CONFIGURATION)?;
+    let shrank = term < said.term || (term == said.term && held < said.index);
+    shrank.then_some(StaleReason::LogShrank { acknowledged: said.index, held })
 }

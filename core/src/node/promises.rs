@@ -8,6 +8,8 @@
 //! Where no such leader is in reach nobody can tell. Then the old copy may vote, as if a disk had failed unseen.
 
 use super::Node;
+use super::context::{View, view};
+use super::shards::Shards;
 use crate::ids::{ClusterId, Index, LinkId, LogId, NodeId, Term};
 use crate::protocol::Protocol;
 use crate::raft::{Promise, Raft};
@@ -37,41 +39,54 @@ impl Node {
         cluster: ClusterId,
         logs: &[(LogId, Promise)],
     ) {
-        let lost = logs.iter().find_map(|(log, promise)| self.lost(cluster, *log, *promise));
+        let lost = logs
+            .iter()
+            .find_map(|(log, promise)| lost(view!(self), &self.shards, cluster, *log, *promise));
         if let Some(reason) = lost {
             self.stop_as_stale(link, reason);
         }
     }
+}
 
-    fn lost(&self, cluster: ClusterId, log: LogId, promise: Promise) -> Option<StaleReason> {
-        let (term, held) = self.end_of(cluster, log)?;
-        let reason = StaleReason::LogShrank { acknowledged: promise.index, held };
-        promise.is_broken_by(term, held).then_some(reason)
+/// The term that a log of `cluster` is in here, and where it ends. `None`: whatever was acknowledged in it, there
+/// is nothing to hold that against.
+pub(super) fn end_of(
+    cx: &View<'_>,
+    shards: &Shards,
+    cluster: ClusterId,
+    log: LogId,
+) -> Option<(Term, Index)> {
+    let nothing = (Term::ZERO, Index::ZERO);
+    let Some(own) = cx.identity.known_cluster() else {
+        // Nothing is acknowledged before the cluster is durable, and no directory loses that.
+        return Some(nothing);
+    };
+    let end = |raft: &Raft| (!raft.abstains()).then(|| (raft.term(), raft.last_index()));
+    // What it can read of a damaged configuration may be too old to tell which logs are gone.
+    let configuration = cx.raft.filter(|_| own == cluster).and_then(end)?;
+    if log == LogId::CONFIGURATION {
+        return Some(configuration);
     }
+    if let Some(shard) = shards.all.get(&log) {
+        return end(shard.log());
+    }
+    if let Some(recovered) = shards.recovered.get(&log) {
+        let (last, term) = recovered.end();
+        return (!recovered.damaged).then(|| (term.max(recovered.hard_state.term), last));
+    }
+    // The log of a dropped database goes once a restart is sure to know of that.
+    let is_dropped = cx.document.is_some_and(|own| own.is_dropped(log));
+    (!is_dropped).then_some(nothing)
+}
 
-    /// The term that a log of `cluster` is in here, and where it ends. `None`: whatever was acknowledged in it, there
-    /// is nothing to hold that against.
-    pub(super) fn end_of(&self, cluster: ClusterId, log: LogId) -> Option<(Term, Index)> {
-        let nothing = (Term::ZERO, Index::ZERO);
-        let Some(own) = self.identity.known_cluster() else {
-            // Nothing is acknowledged before the cluster is durable, and no directory loses that.
-            return Some(nothing);
-        };
-        let end = |raft: &Raft| (!raft.abstains()).then(|| (raft.term(), raft.last_index()));
-        // What it can read of a damaged configuration may be too old to tell which logs are gone.
-        let configuration = self.raft.as_ref().filter(|_| own == cluster).and_then(end)?;
-        if log == LogId::CONFIGURATION {
-            return Some(configuration);
-        }
-        if let Some(shard) = self.shards.all.get(&log) {
-            return end(shard.log());
-        }
-        if let Some(recovered) = self.shards.recovered.get(&log) {
-            let (last, term) = recovered.end();
-            return (!recovered.damaged).then(|| (term.max(recovered.hard_state.term), last));
-        }
-        // The log of a dropped database goes once a restart is sure to know of that.
-        let is_dropped = self.document.as_ref().is_some_and(|own| own.is_dropped(log));
-        (!is_dropped).then_some(nothing)
-    }
+fn lost(
+    cx: &View<'_>,
+    shards: &Shards,
+    cluster: ClusterId,
+    log: LogId,
+    promise: Promise,
+) -> Option<StaleReason> {
+    let (term, held) = end_of(cx, shards, cluster, log)?;
+    let reason = StaleReason::LogShrank { acknowledged: promise.index, held };
+    promise.is_broken_by(term, held).then_some(reason)
 }
