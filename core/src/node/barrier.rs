@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::context::view;
+use super::context::{Context, View, context, view};
 use super::{Node, Reply};
 use crate::configuration::{CopyStatus, ShardRef};
 use crate::copies::CopyState;
@@ -50,22 +50,17 @@ impl Barriers {
             barrier.next_poll = now;
         }
     }
-}
 
-fn membership_is_committed(raft: &Raft) -> bool {
-    !raft.membership().is_joint() && raft.membership_index() <= raft.commit()
-}
-
-impl Node {
     pub(super) fn start_barrier(
         &mut self,
+        cx: &View<'_>,
         id: CommandId,
         version: ConfigVersion,
         scope: BarrierScope,
         timeout: Duration,
     ) {
-        let servers = self.document.iter().flat_map(|document| document.servers.keys());
-        let (pending, now) = (servers.copied().collect(), self.now);
+        let servers = cx.document.into_iter().flat_map(|document| document.servers.keys());
+        let (pending, now) = (servers.copied().collect(), cx.now);
         let barrier = Barrier {
             version,
             scope,
@@ -74,27 +69,41 @@ impl Node {
             deadline: now + timeout,
             next_poll: now,
         };
-        self.requests.barriers.active.insert(id, barrier);
+        self.active.insert(id, barrier);
     }
 
+    fn take_due(&mut self, now: Time) -> Vec<(CommandId, Barrier)> {
+        self.active.extract_if(.., |_, barrier| barrier.next_poll <= now).collect()
+    }
+
+    /// Replies if the barrier has finished, and otherwise schedules its next poll.
+    fn finish_poll(&mut self, cx: &mut Context<'_>, id: CommandId, mut barrier: Barrier) {
+        let now = cx.now;
+        if barrier.pending.is_empty() || now >= barrier.deadline {
+            cx.reply(id, Reply::Barrier { pending: barrier.pending.into_iter().collect() });
+        } else {
+            let interval = POLL_MIN.max(now.since(barrier.started) / 8);
+            barrier.next_poll = barrier.deadline.min(now + interval);
+            self.active.insert(id, barrier);
+        }
+    }
+}
+
+fn membership_is_committed(raft: &Raft) -> bool {
+    !raft.membership().is_joint() && raft.membership_index() <= raft.commit()
+}
+
+impl Node {
     /// Polls the servers of each barrier that is due, and replies to those that have finished.
     pub(super) fn drive_barriers(&mut self) {
-        let (now, active) = (self.now, &mut self.requests.barriers.active);
-        if active.is_empty() {
+        if self.requests.barriers.active.is_empty() {
             return;
         }
-        let due: Vec<_> = active.extract_if(.., |_, barrier| barrier.next_poll <= now).collect();
-        for (id, mut barrier) in due {
+        for (id, mut barrier) in self.requests.barriers.take_due(self.now) {
             barrier
                 .pending
                 .retain(|node| self.poll_server(*node, id, barrier.version, &barrier.scope));
-            if barrier.pending.is_empty() || now >= barrier.deadline {
-                self.reply(id, Reply::Barrier { pending: barrier.pending.into_iter().collect() });
-            } else {
-                let interval = POLL_MIN.max(now.since(barrier.started) / 8);
-                barrier.next_poll = barrier.deadline.min(now + interval);
-                self.requests.barriers.active.insert(id, barrier);
-            }
+            self.requests.barriers.finish_poll(context!(self), id, barrier);
         }
     }
 

@@ -147,7 +147,7 @@ impl Node {
             return;
         }
         if let Command::Barrier { version, scope, timeout } = command {
-            self.start_barrier(id, version, scope, timeout);
+            self.requests.barriers.start_barrier(view!(self), id, version, scope, timeout);
             return;
         }
         if let Command::Merge { into } = command {
