@@ -56,6 +56,7 @@ pub mod copies;
 pub mod engine;
 mod faults;
 mod ids;
+mod log_types;
 pub mod marks;
 pub mod measures;
 pub mod node;

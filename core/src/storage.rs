@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{ClusterId, Generation, LogId, NodeId, Start, Term};
-use crate::raft::{Entry, Index, LogRead, Membership, Snapshot, size_of_entry};
+use crate::ids::{ClusterId, Generation, Index, LogId, NodeId, Start, Term};
+use crate::log_types::{Entry, LogRead, Membership, Payload, Snapshot, size_of_entry};
 
 /// Who the node is and what it has been: small, replaced whole.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
@@ -250,7 +250,7 @@ impl OnDisk {
         if self.runs.last().is_none_or(|(_, term)| *term != entry.term) {
             self.runs.push((entry.index, entry.term));
         }
-        if let crate::raft::Payload::Membership(membership) = &entry.payload {
+        if let Payload::Membership(membership) = &entry.payload {
             self.memberships.push((entry.index, membership.clone()));
         }
         self.bytes += size_of_entry(entry) as u64;

@@ -11,30 +11,13 @@ use std::collections::{BTreeMap, VecDeque};
 use thiserror::Error;
 
 use super::progress::Flow;
+use super::types::{LogRead, ReadId};
 use super::{Body, Content, Entry, Index, NodeId, Office, Raft, Rests, Snapshot};
 use crate::marks::sometimes;
 use crate::time::Time;
 
 /// Append messages with entries from the disk to one member that may be unanswered.
 const FETCHED_IN_FLIGHT_MAX: usize = 8;
-
-/// Names a read of one log in one run.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct ReadId(pub u64);
-
-/// Entries of a log that are wanted from the disk: those from `from` on and before `to`, as many as
-/// fit, but the first in any case.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct LogRead {
-    /// To be repeated in the answer.
-    pub id: ReadId,
-    /// The first. It is durable.
-    pub from: Index,
-    /// The one after the last.
-    pub to: Index,
-    /// The most bytes of all together.
-    pub bytes_max: usize,
-}
 
 /// An entry that was durable cannot be read back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use super::types::{Entry, Index, Membership, NodeId, Payload, Snapshot, Term};
+use super::types::{Entry, Index, Membership, NodeId, Payload, Snapshot, Term, size_of_entry};
 use crate::faults::{self, Fault};
 use crate::storage::OnDisk;
 
@@ -269,15 +269,5 @@ impl Log {
     /// Whether a log that ends with (`index`, `term`) is at least as complete as this one.
     pub(super) fn is_up_to_date(&self, index: Index, term: Term) -> bool {
         (term, index) >= (self.last_term(), self.last_index())
-    }
-}
-
-/// What an entry takes on the wire, roughly, in bytes.
-#[must_use]
-pub fn size_of_entry(entry: &Entry) -> usize {
-    24 + match &entry.payload {
-        Payload::Empty => 0,
-        Payload::Membership(m) => 32 + m.members().len() * 40,
-        Payload::Data(data) => data.len(),
     }
 }

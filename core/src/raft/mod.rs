@@ -49,10 +49,10 @@ use rand_core::Rng as _;
 use thiserror::Error;
 
 pub use change::{Change, ChangeError};
-pub use fetch::{LogRead, ReadId, Unreadable};
+pub use fetch::Unreadable;
 pub use latency::Latency;
 use log::Log;
-pub use log::size_of_entry;
+
 #[cfg(feature = "model")]
 pub use model::Lapse;
 pub use outbox::Ticket;
@@ -63,7 +63,8 @@ pub use quorum::Quorum;
 pub use read::ReadError;
 use read::Reads;
 pub use types::{
-    Body, ConfigVersion, Entry, Half, Index, Membership, Message, NodeId, Payload, Snapshot, Term,
+    Body, ConfigVersion, Entry, Half, Index, LogRead, Membership, Message, NodeId, Payload, ReadId,
+    Snapshot, Term, size_of_entry,
 };
 
 use crate::faults::{self, Fault};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::fetch::ReadId;
 use super::latency::Measured;
 use super::types::Index;
+use super::types::ReadId;
 use crate::time::Time;
 
 /// How entries are sent to a member.

@@ -96,7 +96,7 @@ fn one_message_holds_a_bounded_number_of_bytes() {
     for _ in 0..1000 {
         for body in net.wire(A, C) {
             let Body::Append { entries, .. } = body else { continue };
-            let bytes: usize = entries.iter().map(log::size_of_entry).sum();
+            let bytes: usize = entries.iter().map(size_of_entry).sum();
             assert!(bytes <= APPEND_BYTES_MAX || entries.len() == 1, "{bytes}");
             messages += usize::from(!entries.is_empty());
         }
