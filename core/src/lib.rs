@@ -60,6 +60,7 @@ mod log_types;
 pub mod marks;
 pub mod measures;
 pub mod node;
+mod packet_kind;
 mod protocol;
 pub mod raft;
 mod recover;

@@ -8,9 +8,9 @@ use thiserror::Error;
 
 use crate::configuration::Configuration;
 use crate::ids::{LogId, NodeId, Term};
+use crate::packet_kind::PacketKind;
 use crate::raft::Latency;
 use crate::shard::ShardError;
-use crate::wire::PacketKind;
 
 /// What one node has measured.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]

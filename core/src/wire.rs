@@ -22,10 +22,10 @@ use crate::engine::Transaction;
 use crate::ids::{ClusterId, ConfigVersion, Index, LogId, NodeId, Start, Term};
 use crate::measures::Measures;
 use crate::node::LocalPeers;
+pub use crate::packet_kind::PacketKind;
 use crate::protocol::SqliteVersion;
 use crate::raft::{Body, Message, Promise, size_of_entry};
 use crate::shard::{Hashed, Mark, Reply, SqlKind};
-pub use kind::PacketKind;
 pub use merge::{ClusterSummary, Content, DatabaseSummary, MergeMessage, MergeMode};
 
 /// The longest packet on a link, in bytes.
