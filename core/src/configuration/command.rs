@@ -5,15 +5,13 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::bringing::{self, Attempt, Bringing, Brought};
 use super::database::CopyStatus;
-use super::document::{
-    Absorption, Addresses, Configuration, Defaults, Registration, Role, Server, ServerStatus,
-};
-use super::rejection::{Rejection, check_server_name};
+use super::document::{Configuration, Defaults};
+use super::rejection::Rejection;
+use super::reservation::{Attempt, Bringing, Brought};
 use super::rules::{DatabaseRules, ShardRules};
-use super::users::{self, UserChange};
-use super::{archiving, databases, merging, servers};
+use super::server::{Addresses, Registration, Role, Server, ServerStatus};
+use super::user::UserChange;
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, LogId, NodeId, Start};
 
 /// Why a server is removed.
@@ -330,7 +328,7 @@ impl ConfigCommand {
     }
 
     /// Whether it can lengthen the document by more than a few bytes.
-    fn lengthens(&self) -> bool {
+    pub(super) fn lengthens(&self) -> bool {
         matches!(
             self,
             Self::CreateDatabase { .. }
@@ -353,145 +351,6 @@ pub enum Applied {
     Changed,
     /// The document already was so.
     Unchanged,
-}
-
-/// Applies `command` to the document; on a refusal it is as before.
-///
-/// # Errors
-/// A [`Rejection`], the same on every node.
-pub fn apply(
-    document: &mut Option<Configuration>,
-    command: &ConfigCommand,
-) -> Result<Applied, Rejection> {
-    if let ConfigCommand::Found { cluster, group, node, name, addresses, start, defaults } = command
-    {
-        if document.is_some() {
-            return Err(Rejection::NotFounding);
-        }
-        check_server_name(name)?;
-        let founder = (*node, name.as_str(), *addresses, *start);
-        *document = Some(found(*cluster, group, founder, defaults));
-        return Ok(Applied::Changed);
-    }
-    let Some(held) = document.as_mut() else { return Err(Rejection::NotFounding) };
-    if let Some(dissolved) = &held.dissolved_into {
-        return Err(Rejection::Dissolved { into: dissolved.into });
-    }
-    let applied = if command.lengthens() {
-        let mut trial = held.clone();
-        let applied = transition(&mut trial, command)?;
-        check_length(held, &trial)?;
-        *held = trial;
-        applied
-    } else {
-        transition(held, command)?
-    };
-    if applied == Applied::Changed {
-        held.version = held.version.next();
-        let online = u32::try_from(held.servers.len()).unwrap_or(u32::MAX);
-        held.expect_met = held.expect_met || online >= held.defaults.expect;
-    }
-    Ok(applied)
-}
-
-/// The document must fit the packet that brings it to a server which lags, also when all have come who
-/// are awaited. One that is too long all the same may still become shorter.
-fn check_length(before: &Configuration, after: &Configuration) -> Result<(), Rejection> {
-    let (bytes, max) = (after.bytes_promised(), Configuration::BYTES_MAX);
-    if bytes > max && bytes > before.bytes_promised() {
-        return Err(Rejection::DocumentFull { bytes, max });
-    }
-    Ok(())
-}
-
-fn found(
-    cluster: ClusterId,
-    group: &str,
-    (node, name, addresses, start): (NodeId, &str, Addresses, Start),
-    defaults: &Defaults,
-) -> Configuration {
-    let version = ConfigVersion(1);
-    let founder = Server {
-        name: name.to_owned(),
-        // Somebody must be able to decide: the founder is a master whatever the file says of it.
-        role: Role::Master,
-        registration: defaults.registration_of(name),
-        status: ServerStatus::Online,
-        addresses,
-        joined: version,
-        start: Some(start),
-        replaces: None,
-    };
-    Configuration {
-        cluster,
-        origin: cluster,
-        group: group.to_owned(),
-        version,
-        servers: [(node, founder)].into(),
-        defaults: defaults.clone(),
-        expect_met: defaults.expect <= 1,
-        turns: vec![node],
-        databases: Default::default(),
-        last_log: LogId::CONFIGURATION,
-        absorbed: Default::default(),
-        bringing: Default::default(),
-        expelled: Default::default(),
-        departed: Default::default(),
-        dissolved_into: None,
-        users: Default::default(),
-    }
-}
-
-pub(super) fn transition(
-    held: &mut Configuration,
-    command: &ConfigCommand,
-) -> Result<Applied, Rejection> {
-    match command {
-        ConfigCommand::Found { .. } => Err(Rejection::NotFounding),
-        ConfigCommand::Join { node, name, addresses, start, dissolved_from, brings } => {
-            let from = dissolved_from.map(|cluster| (cluster, *brings));
-            servers::join(held, *node, name, (*addresses, *start), from)
-        }
-        ConfigCommand::SetStatus { node, status, addresses, start } => {
-            servers::set_status(held, *node, (*status, *addresses), *start)
-        }
-        ConfigCommand::Operator { node, name, change } => {
-            servers::operate(held, *node, name.as_deref(), *change)
-        }
-        ConfigCommand::Remove { node, reason } => servers::remove(held, *node, *reason),
-        ConfigCommand::SetRole { node, role } => servers::set_role(held, *node, *role),
-        ConfigCommand::SetRegistration { node, registration } => {
-            Ok(change(&mut server_mut(held, *node)?.registration, *registration))
-        }
-        ConfigCommand::Absorb { cluster } => merging::absorb(held, *cluster),
-        ConfigCommand::WithdrawAbsorb { cluster } => match held.absorbed.get(cluster) {
-            // What was reserved is not this cluster's to take back: see `bringing`.
-            Some(Absorption::Offered) if held.bringing.contains_key(cluster) => {
-                Ok(Applied::Unchanged)
-            }
-            Some(Absorption::Offered) => {
-                held.absorbed.remove(cluster);
-                Ok(Applied::Changed)
-            }
-            Some(Absorption::Done | Absorption::Abandoned) | None => Ok(Applied::Unchanged),
-        },
-        ConfigCommand::Absorbed { cluster } => merging::absorbed(held, *cluster),
-        ConfigCommand::Dissolve { into, addresses } => merging::dissolve(held, *into, addresses),
-        ConfigCommand::Reserve { cluster, bringing: what } => {
-            bringing::reserve(held, *cluster, what)
-        }
-        ConfigCommand::Release { cluster, attempt } => bringing::release(held, *cluster, *attempt),
-        ConfigCommand::DissolveBringing { into, addresses, databases } => {
-            bringing::dissolve(held, *into, addresses, databases)
-        }
-        ConfigCommand::DissolveArchiving { into, addresses, databases, archived } => {
-            archiving::dissolve(held, *into, addresses, databases, archived)
-        }
-        ConfigCommand::Readmit { cluster } => Ok(archiving::readmit(held, *cluster)),
-        ConfigCommand::Recover { cluster, survivor } => merging::recover(held, *cluster, *survivor),
-        ConfigCommand::User { name, change } => users::transition(held, name, change),
-        of_databases => databases::transition(held, of_databases),
-    }
 }
 
 impl Applied {

@@ -1,14 +1,14 @@
 //! Databases, their shards, and the copies of these: what the document says of them.
 
-use core::fmt;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use core::fmt;
 use serde::{Deserialize, Serialize};
 
-use super::document::{Role, Server};
-use super::founding::Founding;
-use crate::ids::{ConfigVersion, DatabaseId, LogId, NodeId};
+use super::server::{Role, Server};
+use crate::ids::{ClusterId, ConfigVersion, DatabaseId, LogId, NodeId};
+use crate::raft::Membership;
 
 /// The shard that every database has.
 pub const MAIN: &str = "main";
@@ -240,4 +240,31 @@ pub struct Shard {
     pub revised: ConfigVersion,
     /// How its log begins, until every copy that may begin it is known to have.
     pub founding: Option<Founding>,
+}
+
+/// Where the content of a shard lies that is brought from another cluster: in what the directory of its
+/// holder was there.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Origin {
+    /// The cluster that has dissolved.
+    pub cluster: ClusterId,
+    /// What the holder was called in it.
+    pub node: NodeId,
+    /// The shard's log there.
+    pub log: LogId,
+}
+
+/// How a shard's log begins.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Founding {
+    /// The membership in the log's first entry. Constant.
+    pub first: Membership,
+    /// The voters of `first` that may still write that entry. Only ever shrinks; never empty, for
+    /// then there is no founding any more.
+    pub unborn: BTreeSet<NodeId>,
+    /// Whether a leader of the log was ever seen, hence a quorum of `first` that holds it.
+    pub led: bool,
+    /// The content that the log begins behind, which only the one voter of `first` has; `None`: it
+    /// begins empty.
+    pub origin: Option<Origin>,
 }

@@ -6,13 +6,11 @@ use std::sync::Arc;
 use super::command::{Applied, ConfigCommand};
 use super::database::{CopyStatus, Database, MAIN, Shard};
 use super::document::Configuration;
-use super::moves::preview;
 use super::ownership::ShardRef;
+use super::placement;
 use super::rejection::{Rejection, check_server_name};
-use super::rules::{
-    DatabaseRules, Judged, ShardRules, Site, check_settings, check_shard_name, shard_names,
-};
-use super::{bringing, placement};
+use super::rules::{DatabaseRules, ShardRules};
+use super::validation::{Judged, Site, check_settings, check_shard_name, shard_names};
 use crate::ids::{ConfigVersion, DatabaseId, LogId, NodeId};
 
 pub(super) fn transition(
@@ -23,11 +21,6 @@ pub(super) fn transition(
         ConfigCommand::CreateDatabase { name, id, rules } => {
             create(held, name, *id, rules, Judged::Now)
         }
-        ConfigCommand::DropDatabase { name } => match held.databases.remove(name) {
-            Some(_) => Ok(Applied::Changed),
-            None => bringing::give_up(held, name)
-                .ok_or_else(|| Rejection::UnknownDatabase { name: name.clone() }),
-        },
         ConfigCommand::Configure { name, id, rules, drop } => {
             configure(held, name, *id, (rules, drop))
         }
@@ -49,28 +42,6 @@ pub(super) fn transition(
     }
 }
 
-/// Everything for which `command` would be refused, as far as it can be told at once: of a database's
-/// rules each shard is looked at, where the command itself stops at the first that is wrong.
-#[must_use]
-pub fn problems(document: &Configuration, command: &ConfigCommand) -> Vec<Rejection> {
-    let made = match command {
-        ConfigCommand::CreateDatabase { name, id, rules } => {
-            new_database(document, name, *id, rules)
-                .map(|new| make(document, name, new, rules, Judged::Now))
-        }
-        ConfigCommand::Configure { name, id, rules, drop } => {
-            changed_database(document, name, *id, (rules, drop))
-                .map(|changed| make(document, name, changed, rules, Judged::Now))
-        }
-        _ => Ok(Err(Vec::new())),
-    };
-    match made {
-        Ok(Err(problems)) if !problems.is_empty() => problems,
-        Err(problem) => vec![problem],
-        Ok(_) => preview(document, command).err().into_iter().collect(),
-    }
-}
-
 pub(super) fn create(
     held: &mut Configuration,
     name: &str,
@@ -82,7 +53,7 @@ pub(super) fn create(
     put(held, name, empty, rules, judged)
 }
 
-fn new_database(
+pub(super) fn new_database(
     held: &Configuration,
     name: &str,
     id: DatabaseId,
@@ -122,7 +93,7 @@ fn configure(
 }
 
 /// The database with the settings of `rules` and without the shards that go.
-fn changed_database(
+pub(super) fn changed_database(
     held: &Configuration,
     name: &str,
     id: DatabaseId,
@@ -159,7 +130,7 @@ fn put(
 
 /// The database with the shards that `rules` ask for, and the last log then; or all that is wrong,
 /// each thing once, and at least one.
-fn make(
+pub(super) fn make(
     held: &Configuration,
     name: &str,
     mut database: Database,

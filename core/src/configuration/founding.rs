@@ -35,39 +35,10 @@
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
-
-use super::database::Shard;
+use super::database::{Founding, Shard};
 use super::document::Configuration;
-use crate::ids::{ClusterId, ConfigVersion, Index, LogId, NodeId, Term};
+use crate::ids::{ConfigVersion, Index, LogId, NodeId, Term};
 use crate::raft::{Entry, Half, Membership, Payload, Quorum};
-
-/// Where the content of a shard lies that is brought from another cluster: in what the directory of its
-/// holder was there.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct Origin {
-    /// The cluster that has dissolved.
-    pub cluster: ClusterId,
-    /// What the holder was called in it.
-    pub node: NodeId,
-    /// The shard's log there.
-    pub log: LogId,
-}
-
-/// How a shard's log begins.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Founding {
-    /// The membership in the log's first entry. Constant.
-    pub first: Membership,
-    /// The voters of `first` that may still write that entry. Only ever shrinks; never empty, for
-    /// then there is no founding any more.
-    pub unborn: BTreeSet<NodeId>,
-    /// Whether a leader of the log was ever seen, hence a quorum of `first` that holds it.
-    pub led: bool,
-    /// The content that the log begins behind, which only the one voter of `first` has; `None`: it
-    /// begins empty.
-    pub origin: Option<Origin>,
-}
 
 impl Founding {
     pub(super) fn new(voters: BTreeSet<NodeId>, tie_breaker: NodeId, at: ConfigVersion) -> Self {

@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 
 use super::command::{Applied, server_mut};
-use super::database::Place;
-use super::document::{Absorption, Configuration, Dissolved, Role, ServerStatus};
-use super::founding::Founding;
+use super::database::{Founding, Place};
+use super::document::{Absorption, Configuration, Dissolved};
 use super::placement;
 use super::rejection::Rejection;
+use super::server::{Role, ServerStatus};
 use crate::ids::{ClusterId, LogId, NodeId};
 
 pub(super) fn absorb(held: &mut Configuration, cluster: ClusterId) -> Result<Applied, Rejection> {

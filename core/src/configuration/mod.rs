@@ -1,5 +1,8 @@
 //! The configuration document, its transitions, and how the memberships of logs follow it.
 //!
+//! The files form layers, and each imports only from its own layer or an earlier one: types,
+//! validation, transitions, dispatch.
+//!
 //! ```text
 //! document  database       what there is: servers · databases, shards, copies
 //! command   rejection      the transitions, as commands · why one is refused
@@ -8,6 +11,10 @@
 //! founding                 how the log of a shard begins, once
 //! ownership rotation       who owns a shard · whose turn it is
 //! plan      moves          how memberships follow · what a change would move
+//! server    user           types: a server · a user
+//! reservation              types: databases reserved for import
+//! validation               checks the rules of a database
+//! dispatch  problems       applies a command · lists every reason to reject one
 //! ```
 
 mod archiving;
@@ -15,6 +22,7 @@ mod bringing;
 mod command;
 mod database;
 mod databases;
+mod dispatch;
 mod document;
 mod founding;
 mod merging;
@@ -22,32 +30,34 @@ mod moves;
 mod ownership;
 mod placement;
 mod plan;
+mod problems;
 mod rejection;
+mod reservation;
 mod rotation;
 mod rules;
+mod server;
 mod servers;
 #[cfg(test)]
 mod tests;
+mod user;
 mod users;
+mod validation;
 
-pub use bringing::{Attempt, Bringing, Brought};
-pub use command::{Applied, ConfigCommand, OperatorChange, RemoveReason, apply};
+pub use command::{Applied, ConfigCommand, OperatorChange, RemoveReason};
 pub use database::{
-    CopyStatus, Database, EVERY, ExecutionMode, HOLLOW, MAIN, Place, PlaceRule, QuorumRule,
-    Settings, Shard,
+    CopyStatus, Database, EVERY, ExecutionMode, Founding, HOLLOW, MAIN, Origin, Place, PlaceRule,
+    QuorumRule, Settings, Shard,
 };
-pub use databases::problems;
-pub use document::{
-    Absorption, Addresses, AutoRemove, Configuration, Defaults, Dissolved, Registration, Role,
-    Server, ServerStatus,
-};
-pub use founding::{Founding, Origin};
+pub use dispatch::apply;
+pub use document::{Absorption, AutoRemove, Configuration, Defaults, Dissolved};
 pub(crate) use merging::take_over;
 pub use moves::{Presence, ShardMoves, preview, what_moves};
 pub use ownership::{ShardRef, preferred_owner};
 pub use plan::{Reach, plan, plan_shard};
+pub use problems::problems;
 pub use rejection::{Rejection, check_server_name};
+pub use reservation::{Attempt, Bringing, Brought};
 pub use rules::{DatabaseRules, ShardRules};
-pub use users::{
-    AccessToken, PasswordHash, TokenHash, User, UserChange, UserRole, check_user_name,
-};
+pub use server::{Addresses, Registration, Role, Server, ServerStatus};
+pub use user::{AccessToken, PasswordHash, TokenHash, User, UserChange, UserRole};
+pub use users::check_user_name;

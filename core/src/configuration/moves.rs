@@ -1,9 +1,11 @@
 //! What a change of the document would move: for an operator to read before it is made.
 
-use core::fmt;
 use std::collections::BTreeSet;
 
-use super::command::{ConfigCommand, apply};
+use core::fmt;
+
+use super::command::ConfigCommand;
+use super::dispatch::apply;
 use super::document::Configuration;
 use super::ownership::ShardRef;
 use super::rejection::Rejection;

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::database::{CopyStatus, Database, Place, QuorumRule, Shard};
-use super::document::{Configuration, Role, Server, ServerStatus};
+use super::document::Configuration;
 use super::rotation;
+use super::server::{Role, Server, ServerStatus};
 use crate::ids::{LogId, NodeId};
 
 /// A shard within its document.

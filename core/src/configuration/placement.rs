@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::database::{CopyStatus, Place, PlaceRule, Shard};
-use super::document::{Configuration, ServerStatus};
+use super::document::Configuration;
+use super::server::ServerStatus;
 use crate::ids::{ConfigVersion, NodeId};
 
 /// The servers by name: resolving the places of thousands of shards must not scan for each.

@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::database::CopyStatus;
-use super::document::{Configuration, Role, ServerStatus};
+use super::document::Configuration;
 use super::ownership::ShardRef;
+use super::server::{Role, ServerStatus};
 use crate::faults::{self, Fault};
 use crate::ids::NodeId;
 use crate::raft::{Change, Half, Membership, Quorum};

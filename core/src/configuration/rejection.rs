@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::database::CopyStatus;
-use super::users::UserRole;
+use super::user::UserRole;
 use crate::ids::{ClusterId, ConfigVersion, LogId};
 
 /// Why a command was refused. Deterministic: every node refuses alike.

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::command::{Applied, change, server_mut, transition};
-use super::document::{Addresses, Configuration, Role, Server, ServerStatus};
+use super::command::{Applied, change, server_mut};
+use super::document::Configuration;
 use super::merging::absorbed;
 use super::rejection::{Rejection, check_server_name};
-use super::{ConfigCommand, OperatorChange, RemoveReason, ShardRef};
-use super::{bringing, placement, rules};
+use super::server::{Addresses, Role, Server, ServerStatus};
+use super::{
+    ConfigCommand, OperatorChange, RemoveReason, ShardRef, bringing, placement, validation,
+};
 use crate::ids::{ClusterId, ConfigVersion, NodeId, Start};
 
 /// A server joins, or one that is in already says where it is and what it is called.
@@ -132,14 +134,13 @@ pub(super) fn operate(
     {
         return Err(Rejection::UnknownServer { server: meant.to_owned() });
     }
-    let command = match what {
-        OperatorChange::Remove => ConfigCommand::Remove { node, reason: RemoveReason::Operator },
-        OperatorChange::Role(role) => ConfigCommand::SetRole { node, role },
+    match what {
+        OperatorChange::Remove => remove(held, node, RemoveReason::Operator),
+        OperatorChange::Role(role) => set_role(held, node, role),
         OperatorChange::Registration(registration) => {
-            ConfigCommand::SetRegistration { node, registration }
+            Ok(change(&mut server_mut(held, node)?.registration, registration))
         }
-    };
-    transition(held, &command)
+    }
 }
 
 /// Makes a server a master or a replica, in every database too: an operator's word for it weighs
@@ -255,7 +256,7 @@ fn last_copy(shard: ShardRef<'_>, node: NodeId) -> Rejection {
 /// No server becomes a replica whose vote a quorum that is given as a number needs.
 fn keep_quorums(held: &Configuration, node: NodeId) -> Result<(), Rejection> {
     for shard in held.shards().filter(|s| s.masters().any(|(id, _)| id == node)) {
-        rules::check_quorums(shard, 1)?;
+        validation::check_quorums(shard, 1)?;
     }
     Ok(())
 }
