@@ -1,7 +1,8 @@
 //! Who is told what, and when.
 
-use super::session::SessionId;
-use super::writer::{Awaiting, Batch, Run, Told};
+use super::api::Told;
+use super::types::SessionId;
+use super::writer::{Awaiting, Batch, Run};
 use super::{CopyState, Reply, SWEEP, Shard, ShardError, Write};
 use crate::configuration::QuorumRule;
 use crate::engine::Position;

@@ -5,16 +5,15 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::interactive::TransactionId;
-use super::restore::Upload;
-use super::session::{Delivery, Once, SESSION_BYTES_MAX, SessionId};
-use super::verify::{Hashed, Mark};
-use crate::configuration::{QuorumRule, ShardRef};
+use super::types::{
+    Delivery, Hashed, Mark, Once, SESSION_BYTES_MAX, SessionId, ShardId, TransactionId, Upload,
+};
+use crate::configuration::QuorumRule;
 use crate::engine::{
     ContentHash, Effect, Executed, Fault, HashScope, Note, Outcome, Position, Rights, Rows,
     SqlError, SqlLimits, Stepped, Transaction,
 };
-use crate::ids::{ClusterId, DatabaseId, Generation, LogId, NodeId};
+use crate::ids::{DatabaseId, Generation, LogId, NodeId};
 use crate::snapshot_read::{SnapshotId, SnapshotKey};
 use crate::time::Time;
 
@@ -98,25 +97,6 @@ impl Consistency {
             Self::Local | Self::AtLeast(_) => true,
             Self::Linearizable | Self::AsConfigured | Self::Since(_) | Self::Holding(_) => false,
         }
-    }
-}
-
-/// Names a shard in all clusters and for all time.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct ShardId {
-    /// The cluster: log numbers are each cluster's own.
-    pub cluster: ClusterId,
-    /// Its database: another one of the same name has another id.
-    pub database: DatabaseId,
-    /// Its log, which no other shard of the cluster ever has.
-    pub log: LogId,
-}
-
-impl ShardId {
-    /// That of a shard of a configuration.
-    #[must_use]
-    pub fn of(shard: ShardRef<'_>) -> Self {
-        Self { cluster: shard.document.cluster, database: shard.database.id, log: shard.shard.log }
     }
 }
 
@@ -612,4 +592,17 @@ impl Default for ShardLimits {
             copy_rate_max: None,
         }
     }
+}
+
+/// What whoever asked is told when the entry is committed.
+#[derive(Clone, Debug)]
+pub(super) enum Told {
+    /// It is done.
+    Rows(Vec<Rows>),
+    /// A session is open, of those that the entry opened the one of this number.
+    Session(u8),
+    /// It failed, and nothing of it is left.
+    Sql(SqlError),
+    /// It was not run.
+    Refused(ShardError),
 }

@@ -2,9 +2,7 @@
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-use super::restore::StageId;
-use super::session::Records;
-use super::verify::Mark;
+use super::types::{Mark, Records, StageId};
 use crate::ids::Term;
 
 /// The effects of a batch of transactions.

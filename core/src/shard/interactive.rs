@@ -19,39 +19,18 @@
 //! arrive twice, and the second would commit what was to be mended.)
 
 use std::collections::VecDeque;
-use std::fmt;
-
-use serde::{Deserialize, Serialize};
 
 use super::follow::Order;
-use super::{CallKind, Delivery, Reply, RequestId, Shard, ShardError, ShardId, Write};
+use super::types::TransactionId;
+use super::{CallKind, Delivery, Reply, RequestId, Shard, ShardError, Write};
 use crate::engine::{Outcome, Position, Rights, Stepped, Transaction};
 use crate::faults::{self, Fault};
-use crate::ids::Term;
 use crate::time::Time;
 
 /// Calls of one interactive transaction that may wait for the one before them.
 const WAITING_MAX: usize = 16;
 /// So many that have ended are remembered, with the reason.
 const ENDED_MAX: usize = 64;
-
-/// Names an interactive transaction in all clusters and for all time.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct TransactionId {
-    /// Where it was begun. Terms and numbers begin anew with each log, and a database may be made anew
-    /// under the name of one that was dropped.
-    pub shard: ShardId,
-    /// The term of the owner that began it.
-    pub term: Term,
-    /// Its number, which that owner has not used in that term.
-    pub number: u64,
-}
-
-impl fmt::Display for TransactionId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.term.0, self.number)
-    }
-}
 
 /// The next statements of an interactive transaction.
 #[derive(Clone, PartialEq, Debug)]

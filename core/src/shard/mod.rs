@@ -41,6 +41,7 @@ mod silence;
 mod snapshots;
 #[cfg(test)]
 mod tests;
+mod types;
 mod verify;
 mod writer;
 
@@ -48,16 +49,19 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 pub use api::{
-    Answer, Call, CallKind, Consistency, CopyHash, Read, Reply, RequestId, ShardError, ShardId,
-    ShardLimits, SnapshotAccess, SqlKind, StaticOwner, Terms, Token, Write,
+    Answer, Call, CallKind, Consistency, CopyHash, Read, Reply, RequestId, ShardError, ShardLimits,
+    SnapshotAccess, SqlKind, StaticOwner, Terms, Token, Write,
 };
 pub use entry::{effects, is_mark, records, restores};
-pub use interactive::{Step, TransactionId};
+pub use interactive::Step;
 pub use name::Name;
-pub use restore::{Placing, RestoreState, StageId, Upload};
-pub use session::{Delivery, Kept, Once, Ran, Records, Session, SessionId};
+pub use restore::{Placing, RestoreState};
+pub use session::{Kept, Session};
 pub(crate) use snapshots::too_many_snapshots;
-pub use verify::{Hashed, Mark, NoHash};
+pub use types::{
+    Delivery, Hashed, Mark, NoHash, Once, Ran, Records, SessionId, ShardId, StageId, TransactionId,
+    Upload,
+};
 
 use crate::engine::{Fault, Position};
 use crate::ids::{Generation, Index, NodeId, Term};

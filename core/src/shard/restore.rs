@@ -14,42 +14,13 @@
 //!   entry.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
-use serde::{Deserialize, Serialize};
-
+use super::types::StageId;
 use super::{CopyState, Shard, ShardError, entry};
 use crate::engine::{Fault, Position};
-use crate::ids::{Generation, Index, NodeId, Term};
+use crate::ids::{Generation, Index, NodeId};
 use crate::raft::{Membership, ProposeError, Quorum};
 use crate::time::Time;
-
-/// Names a staged file: the term of the leader that has it staged, and a number that it has not used
-/// in that term.
-#[derive(
-    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
-)]
-pub struct StageId {
-    /// The leader's term.
-    pub term: Term,
-    /// Its number.
-    pub number: u64,
-}
-
-impl fmt::Display for StageId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.term.0, self.number)
-    }
-}
-
-/// A file that was handed to a node, to be the content of a shard.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Upload {
-    /// Which node has it.
-    pub node: NodeId,
-    /// How that node calls it; never used twice.
-    pub number: u64,
-}
 
 /// What has become of an entry that was to be put.
 #[derive(Clone, PartialEq, Debug)]

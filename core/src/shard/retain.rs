@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use super::session::Records;
+use super::types::Records;
 use super::{Shard, entry};
 use crate::faults::{self, Fault};
 use crate::ids::{Index, NodeId};

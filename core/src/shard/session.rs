@@ -27,18 +27,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::interactive::TransactionId;
-use super::writer::Told;
+use super::api::Told;
+use super::types::{Delivery, Once, Ran, Records, decode, key};
 use super::{Name, ShardError, ShardLimits, Write};
 use crate::engine::{Note, Outcome, Position, SqlError, SqlErrorKind};
 use crate::faults::{self, Fault};
-use crate::ids::{ClusterId, Index, LogId, Term};
+use crate::ids::Term;
 use crate::marks::sometimes;
 
 /// Sequences of one session whose answers are kept.
 const KEPT_MAX: usize = 1024;
-/// Bytes of the kept answers of one session, by default: DESIGN §7.
-pub(super) const SESSION_BYTES_MAX: usize = 64 * 1024;
 /// Bytes of the kept answers of all sessions of a shard.
 const ALL_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Bytes of answers in one entry, which has room for the effects of its batch beside them.
@@ -47,115 +45,6 @@ const ENTRY_BYTES_MAX: usize = 512 * 1024;
 const FAILED: u8 = 1;
 /// The form of a session's note.
 const FORMAT: u8 = 1;
-
-/// Names a session of a shard's log; never used twice in one log of one cluster.
-#[derive(
-    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
-)]
-pub struct SessionId {
-    /// The entry that opened it.
-    pub at: Position,
-    /// Which of those that this entry opened.
-    pub number: u8,
-}
-
-impl SessionId {
-    /// Under which key a copy notes it.
-    #[must_use]
-    pub fn key(self) -> u64 {
-        key(self.at.index, self.number)
-    }
-}
-
-/// Under which key a session is noted. Indexes stay far below the bits that go.
-fn key(index: Index, number: u8) -> u64 {
-    index.0 << 8 | u64::from(number)
-}
-
-/// Makes sure that a request is done once, however often it is sent.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Once {
-    /// The cluster that the session was opened in: in another one a log and an entry of it may bear the
-    /// same numbers.
-    pub cluster: ClusterId,
-    /// The log that has the session.
-    pub log: LogId,
-    /// Which session.
-    pub session: SessionId,
-    /// Names the request in it; never used for another one. Above `acknowledged`.
-    pub sequence: u64,
-    /// All requests up to this sequence have been answered, and are not asked for again.
-    pub acknowledged: u64,
-}
-
-/// What is to be done about a request that comes twice.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Delivery {
-    /// Nothing: when its outcome is not known, whoever asked has to look.
-    #[default]
-    Plain,
-    /// It opens a session, and runs nothing.
-    Opens,
-    /// It is done once.
-    Once(Once),
-    /// It begins an interactive transaction, and runs nothing.
-    Begins,
-    /// It commits an interactive transaction, and runs nothing; once, if in a session.
-    Finishes(TransactionId, Option<Once>),
-}
-
-impl Delivery {
-    /// What makes sure that it is done once.
-    pub(super) fn once(&self) -> Option<&Once> {
-        match self {
-            Self::Once(once) | Self::Finishes(_, Some(once)) => Some(once),
-            Self::Plain | Self::Opens | Self::Begins | Self::Finishes(_, None) => None,
-        }
-    }
-}
-
-/// A request of a session that has run.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Ran {
-    /// In which session: [`SessionId::key`].
-    pub key: u64,
-    /// Which request.
-    pub sequence: u64,
-    /// All requests of the session up to this sequence had been answered.
-    pub acknowledged: u64,
-    /// [`Ran::outcome`], encoded; empty if there was no room for it.
-    pub answer: Bytes,
-}
-
-impl Ran {
-    /// What it was answered; `None` if that is not kept.
-    #[must_use]
-    pub fn outcome(&self) -> Option<Outcome> {
-        decode(&self.answer)
-    }
-}
-
-/// What an entry says of sessions.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Records {
-    /// The log's time, in milliseconds.
-    pub time: u64,
-    /// How long each session that it opens lives without being used, in milliseconds.
-    pub opened: Vec<u64>,
-    /// What has run with it.
-    pub ran: Vec<Ran>,
-}
-
-impl Records {
-    #[cfg(test)]
-    pub(super) fn opening(time: u64, times_to_live: &[u64]) -> Self {
-        Self { time, opened: times_to_live.to_vec(), ran: Vec::new() }
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.opened.is_empty() && self.ran.is_empty()
-    }
-}
 
 /// A request that has run, as a session remembers it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -411,11 +300,6 @@ fn in_short(outcome: &Outcome) -> Bytes {
         Ok(_) => Bytes::new(),
         Err(error) => encode(&Err(SqlError { message: String::new(), ..error.clone() })),
     }
-}
-
-/// `None`: there was no room for it, or a later version wrote it.
-fn decode(answer: &Bytes) -> Option<Outcome> {
-    postcard::from_bytes(answer).ok()
 }
 
 fn told(kept: &Kept) -> Told {

@@ -7,12 +7,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use serde::{Deserialize, Serialize};
-use thiserror::Error;
-
+use super::types::{Hashed, Mark, NoHash};
 use super::{CallKind, CopyState, Shard, ShardError, entry};
 use crate::engine::{ContentHash, Fault};
-use crate::ids::Term;
 use crate::raft::ProposeError;
 use crate::time::Time;
 
@@ -20,37 +17,6 @@ use crate::time::Time;
 const EXPECTED_MAX: usize = 16;
 /// How many hashes the engine is asked for at one time. One that hangs answers none, and nobody waits for long.
 const ASKED_MAX: usize = 8;
-
-/// Names a mark: the term of the leader that put it, and a number that it has not used in that term.
-#[derive(
-    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
-)]
-pub struct Mark {
-    /// The leader's term.
-    pub term: Term,
-    /// Its number.
-    pub number: u64,
-}
-
-/// Why there is no hash of a copy.
-#[derive(Clone, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
-pub enum NoHash {
-    /// Its server is not in reach.
-    #[error("not in reach")]
-    OutOfReach,
-    /// It did not come to the mark in time, or took too long to read itself.
-    #[error("no answer in time")]
-    TooLate,
-    /// The server holds no such copy, or is asked to compare too much at once.
-    #[error("it cannot be asked now")]
-    NotNow,
-    /// The copy cannot be read.
-    #[error("{0}")]
-    Failed(String),
-}
-
-/// What a copy is at a mark.
-pub type Hashed = Result<ContentHash, NoHash>;
 
 /// Marks that somebody waits for.
 #[derive(Debug, Default)]

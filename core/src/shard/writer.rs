@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use super::api::Told;
 use super::follow::Order;
 use super::interactive::{Interactive, Past};
 use super::schema_gate::SchemaGate;
-use super::session::{Judgement, Records};
+use super::session::Judgement;
+use super::types::Records;
 use super::{CallKind, CopyState, Delivery, RequestId, Shard, ShardError, Write, entry};
-use crate::engine::{Executed, Outcome, Position, Rows, SqlError, SqlErrorKind, SqlLimits};
+use crate::engine::{Executed, Outcome, Position, SqlErrorKind, SqlLimits};
 use crate::faults;
 use crate::ids::{Index, NodeId, Term};
 use crate::marks::sometimes;
@@ -21,19 +23,6 @@ pub(super) struct Run {
     pub id: RequestId,
     pub deadline: Time,
     pub told: Told,
-}
-
-/// What whoever asked is told when the entry is committed.
-#[derive(Clone, Debug)]
-pub(super) enum Told {
-    /// It is done.
-    Rows(Vec<Rows>),
-    /// A session is open, of those that the entry opened the one of this number.
-    Session(u8),
-    /// It failed, and nothing of it is left.
-    Sql(SqlError),
-    /// It was not run.
-    Refused(ShardError),
 }
 
 /// Transactions that have run together.
