@@ -74,7 +74,8 @@ impl Shard {
             }
             // Where only the copy survived a crash, and not the log, it may be ahead of what is wanted.
             _ => {
-                let wanted = self.raft.wanted().or(self.given_up().map(|_| Index::ZERO));
+                let wanted =
+                    self.raft.wanted().or(self.failing.given_up(self.now).map(|_| Index::ZERO));
                 wanted.map(|index| index.max(self.least_successor()))
             }
         }
@@ -140,7 +141,7 @@ impl Shard {
             return false;
         }
         self.awaits_copy = false;
-        self.fails_anew();
+        self.failing.fails_anew(self.now);
         self.forget_damage();
         self.recovery.reset();
         self.follow.epoch += 1;
@@ -192,7 +193,7 @@ impl Shard {
             (_, Some(index)) => Some(format!("the owner's log begins behind entry {index}")),
             _ => {
                 let ails = self.ails().map(|fault| format!("it cannot be written: {fault}"));
-                ails.or_else(|| self.given_up().map(ToString::to_string))
+                ails.or_else(|| self.failing.given_up(self.now).map(ToString::to_string))
             }
         }
     }

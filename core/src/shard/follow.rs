@@ -280,7 +280,7 @@ impl Shard {
         let behind = follow.given_to().0 - follow.synced.index.0;
         let asked = follow.orders.iter().any(|order| matches!(order, Order::Sync));
         let heavy = follow.unsynced_bytes >= self.limits.sync_after_bytes;
-        let failed = self.failing.as_ref().is_some_and(|failing| failing.syncing);
+        let failed = self.failing.sync_failed();
         let due = behind >= every || ((heavy || self.sealed || failed) && behind > 0);
         if self.copy == CopyState::Open && due && !asked {
             self.follow.unsynced_bytes = 0;
@@ -444,7 +444,7 @@ impl Shard {
             Some(Order::Rollback) => return,
             _ => unreachable!("calls are answered in order"),
         }
-        self.goes_on(false);
+        self.failing.goes_on(false);
     }
 
     pub(super) fn on_synced(&mut self, position: Position) {
@@ -452,13 +452,14 @@ impl Shard {
             unreachable!("calls are answered in order");
         }
         self.follow.synced = position;
-        self.goes_on(true);
+        self.failing.goes_on(true);
     }
 
     /// The engine gave up: nothing that it was asked for since is done, except perhaps the commit
     /// that failed, and that will show when it is opened again.
     pub(super) fn on_failed(&mut self, fault: Fault) {
-        let wait = self.note_failure(&fault);
+        let syncing = matches!(self.follow.orders.front(), Some(Order::Sync));
+        let wait = self.failing.note_failure(self.now, &fault, syncing, self.limits.reopen);
         if self.copy == CopyState::Open {
             let now = self.now;
             self.ails.get_or_insert_with(|| (now, fault.clone())).1 = fault.clone();

@@ -129,7 +129,7 @@ pub struct Shard {
     /// Since when no write of the copy has succeeded although it could be opened, and why.
     ails: Option<(Time, Fault)>,
     /// Its last calls have failed.
-    failing: Option<failing::Failing>,
+    failing: failing::FailureBackoff,
     /// Since when the copy is open, if it is.
     open_since: Time,
     /// No hand-over before this.
@@ -177,7 +177,7 @@ impl Shard {
             office_since: now,
             lame: None,
             ails: None,
-            failing: None,
+            failing: failing::FailureBackoff::default(),
             open_since: now,
             next_handover: now,
             rests: now,
@@ -466,14 +466,14 @@ impl Shard {
 
     /// Nothing has failed for as long as makes a copy ail: there was nothing to write.
     fn heal(&mut self) {
-        let fails = self.ails.is_some() || self.failing.is_some();
+        let fails = self.ails.is_some() || self.failing.is_active();
         if !fails || self.copy != CopyState::Open || self.follow.silent {
             return;
         }
         if self.now.since(self.open_since) >= self.limits.patience {
             self.ails = None;
             if self.is_at_rest() {
-                self.failing = None;
+                self.failing.reset();
             }
         }
     }

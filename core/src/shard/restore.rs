@@ -166,7 +166,7 @@ impl Shard {
             return;
         }
         // All before it is in the copy, so that it does not fail any more.
-        self.failing = None;
+        self.failing.reset();
         let generation = self.next_generation();
         let placing = Placing { stage, at, generation };
         self.copy = CopyState::Placing(placing);
