@@ -386,7 +386,7 @@ impl Shard {
                 }
                 self.on_queried(id, result);
             }
-            Answer::Hashed(mark, result) => self.on_hashed(epoch, mark, result),
+            Answer::Hashed(mark, result) => self.verify.on_hashed(epoch, mark, result),
             _ if epoch != self.follow.epoch => {}
             Answer::Opened(position, notes) => self.on_opened(position, &notes),
             Answer::Executed(executed) => self.on_executed(executed),

@@ -44,6 +44,60 @@ impl Verify {
             self.done.push_back((mark, hashed));
         }
     }
+
+    pub(super) fn on_hashed(&mut self, epoch: u64, mark: Mark, result: Result<ContentHash, Fault>) {
+        if self.asked.0 == epoch {
+            self.asked.1 = self.asked.1.saturating_sub(1);
+        }
+        let hashed = result.map_err(|fault| NoHash::Failed(fault.to_string()));
+        self.end(mark, hashed);
+    }
+
+    /// Registers a mark. `broken` is the reason why the copy is unusable, if it is.
+    fn expect(&mut self, mark: Mark, until: Time, broken: Option<String>) {
+        if let Some(reason) = broken {
+            self.done.push_back((mark, Err(NoHash::Failed(reason))));
+        } else if self.expected.len() >= EXPECTED_MAX {
+            self.done.push_back((mark, Err(NoHash::NotNow)));
+        } else {
+            self.expected.insert(mark, Expected { until, asked: None });
+        }
+    }
+
+    /// Returns whether the engine should compute the hash at `mark`.
+    fn begin_hash(&mut self, mark: Mark, epoch: u64) -> bool {
+        if self.asked.0 != epoch {
+            self.asked = (epoch, 0);
+        }
+        let Some(expected) = self.expected.get_mut(&mark) else { return false };
+        if self.asked.1 >= ASKED_MAX {
+            self.end(mark, Err(NoHash::NotNow));
+            return false;
+        }
+        expected.asked = Some(epoch);
+        self.asked.1 += 1;
+        true
+    }
+
+    /// Fails the marks that cannot be reached. `open` is the engine's epoch if the copy is open.
+    fn expire(&mut self, now: Time, broken: Option<String>, open: Option<u64>) {
+        let ended = |expected: &Expected| {
+            if let Some(reason) = &broken {
+                Some(NoHash::Failed(reason.clone()))
+            } else if expected.asked.is_some() && expected.asked != open {
+                let reason = "the copy had to be opened again".to_owned();
+                Some(NoHash::Failed(reason))
+            } else {
+                (now >= expected.until).then_some(NoHash::TooLate)
+            }
+        };
+        let over: Vec<(Mark, NoHash)> = self
+            .expected
+            .iter()
+            .filter_map(|(mark, expected)| Some((*mark, ended(expected)?)))
+            .collect();
+        over.into_iter().for_each(|(mark, why)| self.end(mark, Err(why)));
+    }
 }
 
 impl Shard {
@@ -52,13 +106,7 @@ impl Shard {
     pub fn expect_mark(&mut self, now: Time, mark: Mark, until: Time) {
         self.now = now;
         let broken = self.broken().map(Fault::to_string);
-        if let Some(reason) = broken {
-            self.verify.done.push_back((mark, Err(NoHash::Failed(reason))));
-        } else if self.verify.expected.len() >= EXPECTED_MAX {
-            self.verify.done.push_back((mark, Err(NoHash::NotNow)));
-        } else {
-            self.verify.expected.insert(mark, Expected { until, asked: None });
-        }
+        self.verify.expect(mark, until, broken);
         self.drive();
     }
 
@@ -87,49 +135,32 @@ impl Shard {
 
     /// The copy holds everything before `mark` and nothing behind it.
     pub(super) fn at_mark(&mut self, mark: Mark) {
-        let epoch = self.follow.epoch;
-        if self.verify.asked.0 != epoch {
-            self.verify.asked = (epoch, 0);
+        if self.verify.begin_hash(mark, self.follow.epoch) {
+            self.call(CallKind::Hash(mark, self.terms.hash_scope));
         }
-        let Some(expected) = self.verify.expected.get_mut(&mark) else { return };
-        if self.verify.asked.1 >= ASKED_MAX {
-            self.verify.end(mark, Err(NoHash::NotNow));
-            return;
-        }
-        expected.asked = Some(epoch);
-        self.verify.asked.1 += 1;
-        self.call(CallKind::Hash(mark, self.terms.hash_scope));
-    }
-
-    pub(super) fn on_hashed(&mut self, epoch: u64, mark: Mark, result: Result<ContentHash, Fault>) {
-        if self.verify.asked.0 == epoch {
-            self.verify.asked.1 = self.verify.asked.1.saturating_sub(1);
-        }
-        let hashed = result.map_err(|fault| NoHash::Failed(fault.to_string()));
-        self.verify.end(mark, hashed);
     }
 
     /// Gives up on marks that will not be reached in time, or not any more.
     pub(super) fn sweep_marks(&mut self) {
-        let now = self.now;
         let broken = self.broken().map(Fault::to_string);
         let open = (self.copy == CopyState::Open).then_some(self.follow.epoch);
-        let ended = |expected: &Expected| {
-            if let Some(reason) = &broken {
-                Some(NoHash::Failed(reason.clone()))
-            } else if expected.asked.is_some() && expected.asked != open {
-                let reason = "the copy had to be opened again".to_owned();
-                Some(NoHash::Failed(reason))
-            } else {
-                (now >= expected.until).then_some(NoHash::TooLate)
-            }
-        };
-        let over: Vec<(Mark, NoHash)> = self
-            .verify
-            .expected
-            .iter()
-            .filter_map(|(mark, expected)| Some((*mark, ended(expected)?)))
-            .collect();
-        over.into_iter().for_each(|(mark, why)| self.verify.end(mark, Err(why)));
+        self.verify.expire(self.now, broken, open);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::Term;
+
+    #[test]
+    fn a_hash_in_progress_fails_when_the_engine_is_reopened() {
+        let (mut verify, mark) = (Verify::default(), Mark { term: Term(1), number: 1 });
+        verify.expect(mark, Time(10), None);
+        assert!(verify.begin_hash(mark, 1));
+        verify.expire(Time::ZERO, None, Some(1));
+        assert!(verify.any());
+        verify.expire(Time::ZERO, None, Some(2));
+        assert!(matches!(verify.done.pop_front(), Some((_, Err(NoHash::Failed(_))))));
     }
 }
