@@ -8,6 +8,10 @@
 //! that · `settle` what follows from an input · `verify` comparing copies · `measuring` what every node has
 //! measured · `restore` replacing their content · `orders` whole copies that operators want · `persist` writes on
 //! their way.
+//!
+//! A component owns private state and never sees the `Node`: it borrows what it needs through
+//! `context`, and returns whatever another component must act on. The `impl Node` blocks connect
+//! the components, and hold the logic that spans the node's lifecycle (joining, leaving, merging).
 
 mod admission;
 mod advice;
@@ -440,11 +444,11 @@ impl Node {
             }
             Packet::Sql { id, log, transaction, kind, timeout_ms } => {
                 let timeout = Duration::from_millis(timeout_ms.into());
+                let (cx, local) = (context!(self), local_shards!(self));
                 self.sql.on_peer_sql(
-                    context!(self),
-                    local_shards!(self),
-                    (link, peer),
-                    id,
+                    cx,
+                    local,
+                    (link, peer, id),
                     log,
                     (transaction, kind),
                     timeout,
@@ -465,14 +469,8 @@ impl Node {
             }
             Packet::Verify { log, mark, timeout_ms } => {
                 let timeout = Duration::from_millis(timeout_ms.into());
-                self.sql.verify.on_verify(
-                    context!(self),
-                    &mut self.shards,
-                    (link, peer),
-                    log,
-                    mark,
-                    timeout,
-                );
+                let (cx, shards) = (context!(self), &mut self.shards);
+                self.sql.verify.on_verify(cx, shards, (link, peer), log, mark, timeout);
             }
             Packet::Verified { log, mark, hashed } => {
                 let done = self.sql.verify.on_verified((link, peer), log, mark, hashed);

@@ -11,6 +11,7 @@ use std::time::Duration;
 use self::catch_up::CatchUpRounds;
 use self::donor::Exports;
 use self::receiver::Receiver;
+use self::reports::Reports;
 use super::context::{Context, View, context, view};
 use super::shards::Shards;
 use super::sql::local_shards;
@@ -20,7 +21,6 @@ use crate::copies::{CopyAnswer, CopyMessage, CopyReport, CopyState};
 use crate::ids::{Index, LogId, NodeId};
 use crate::time::Time;
 use crate::wire::Request;
-use reports::Reports;
 
 /// How often the owner is asked to keep its log, and it keeps it for five times as long; the donor
 /// hears by it that its file is still needed.
@@ -109,7 +109,6 @@ impl Copies {
     /// The database of a log was dropped: nothing of it is sent or received any more.
     pub(super) fn drop_copies(&mut self, cx: &mut Context<'_>, shards: &mut Shards, log: LogId) {
         self.receiver.stop_transfer(cx, shards, log);
-
         self.exports.close_exports(cx, shards, log);
         self.reports.forget(log);
         self.rounds.forget(log);
@@ -125,27 +124,67 @@ impl Node {
         }
         self.copies.receiver.watch_arrived(self.now, &self.shards);
         if self.schedule.is_due(self.copies.receiver.next_check()) {
-            self.copies.receiver.begin_transfers(
-                context!(self),
-                &mut self.shards,
-                &self.copies.reports,
-            );
-            self.copies.receiver.put_in_order(context!(self), &self.shards);
-            self.restores.sweep_stages(context!(self), &mut self.shards);
-            self.tell_of_copies();
-            let in_flight = |state: &CopyState| {
-                matches!(state, CopyState::Receiving(_) | CopyState::Lacking(_))
-            };
-            let unwhole = self.copies.known_copies(view!(self), &self.shards, in_flight);
-            self.copies.reports.tell_of_transfers(context!(self), unwhole);
+            self.check_copies();
         }
-        self.copies.receiver.run_transfers(
-            context!(self),
-            &mut self.shards,
-            &mut self.copies.exports,
-        );
-        self.copies.exports.run_exports(context!(self), &mut self.shards);
-        self.sql.drive_restores(context!(self), local_shards!(self));
+        let (cx, shards) = (context!(self), &mut self.shards);
+        let Copies { receiver, exports, .. } = &mut self.copies;
+        receiver.run_transfers(cx, shards, exports);
+        exports.run_exports(cx, shards);
+        self.sql.drive_restores(cx, local_shards!(self));
+    }
+
+    /// The periodic work: starts transfers, removes unused files and sends reports.
+    fn check_copies(&mut self) {
+        let (cx, shards) = (context!(self), &mut self.shards);
+        let Copies { receiver, reports, .. } = &mut self.copies;
+        receiver.begin_transfers(cx, shards, reports);
+        receiver.put_in_order(cx, shards);
+        self.restores.sweep_stages(cx, shards);
+        self.tell_of_copies();
+        let incomplete =
+            |state: &CopyState| matches!(state, CopyState::Receiving(_) | CopyState::Lacking(_));
+        let unwhole = self.copies.known_copies(view!(self), &self.shards, incomplete);
+        self.copies.reports.tell_of_transfers(context!(self), unwhole);
+    }
+
+    /// A message about a full copy. Only servers of the cluster get any, and who votes on its log.
+    pub(super) fn on_copy_message(&mut self, from: NodeId, log: LogId, message: CopyMessage) {
+        let now = self.now;
+        let (cx, shards) = (context!(self), &mut self.shards);
+        let Copies { receiver, exports, .. } = &mut self.copies;
+        let gives = receiver.is_receiving_from(log, from);
+        if !gives && !cx.is_server(from) && !shards.votes_in(log, from) {
+            return;
+        }
+        match message {
+            CopyMessage::Ask { transfer, at_least } => {
+                exports.on_ask(cx, shards, log, (from, transfer), at_least)
+            }
+            CopyMessage::Fetch { transfer, chunk, known, pack } => {
+                exports.on_fetch(cx, log, (from, transfer), (chunk, known, pack));
+            }
+            CopyMessage::End { transfer } => exports.on_end((from, transfer)),
+            CopyMessage::Hold { after } => exports.on_hold(self.now, shards, from, log, after),
+            CopyMessage::AskUpload { transfer, upload } => {
+                exports.on_ask_upload(cx, log, (from, transfer), upload);
+            }
+            CopyMessage::Stage { stage, upload } => {
+                self.restores.on_stage(cx, shards, from, log, stage, upload)
+            }
+            CopyMessage::Staged { stage, failed } => {
+                self.restores.on_staged(self.now, from, log, stage, failed)
+            }
+            CopyMessage::Unstage { stage } => {
+                self.restores.on_unstage(cx, shards, from, log, stage)
+            }
+            CopyMessage::Preparing { .. }
+            | CopyMessage::Offer { .. }
+            | CopyMessage::Refused { .. }
+            | CopyMessage::Chunk { .. } => {
+                receiver.on_message(now, from, log, &message);
+                self.restores.staging_message(cx, shards, from, log, message);
+            }
+        }
     }
 
     /// Sees to it that this node's copies of a database come to hold everything.
@@ -169,22 +208,12 @@ impl Node {
             return Err(Rejection::UnknownShard { database: database.to_owned(), shard });
         }
         let started = shards.into_iter().map(|shard| {
-            let start = self.copies.receiver.sync_copy(
-                view!(self),
-                &self.shards,
-                &self.copies.reports,
-                shard,
-                full,
-                force,
-            );
+            let Copies { receiver, reports, .. } = &mut self.copies;
+            let start = receiver.sync_copy(view!(self), &self.shards, reports, shard, full, force);
             if start == SyncStart::Asked {
                 let (status, judged_at) = (CopyStatus::Synchronizing, document.version);
-                let ask = ConfigCommand::SetCopy {
-                    log: shard.shard.log,
-                    node: self.id(),
-                    status,
-                    judged_at,
-                };
+                let (log, node) = (shard.shard.log, self.id());
+                let ask = ConfigCommand::SetCopy { log, node, status, judged_at };
                 self.begin_duty(Request::Change(ask));
             }
             (shard.name.to_owned(), start)
@@ -192,55 +221,6 @@ impl Node {
         let started = started.collect();
         self.copies.receiver.check_at(self.now);
         Ok(started)
-    }
-
-    /// A message about a full copy. Only servers of the cluster get any, and who votes on its log.
-    pub(super) fn on_copy_message(&mut self, from: NodeId, log: LogId, message: CopyMessage) {
-        let now = self.now;
-        let gives = self.copies.receiver.is_receiving_from(log, from);
-        if !gives && !view!(self).is_server(from) && !self.shards.votes_in(log, from) {
-            return;
-        }
-        match message {
-            CopyMessage::Ask { transfer, at_least } => self.copies.exports.on_ask(
-                context!(self),
-                &mut self.shards,
-                log,
-                (from, transfer),
-                at_least,
-            ),
-            CopyMessage::Fetch { transfer, chunk, known, pack } => {
-                self.copies.exports.on_fetch(
-                    context!(self),
-                    log,
-                    (from, transfer),
-                    (chunk, known, pack),
-                );
-            }
-            CopyMessage::End { transfer } => self.copies.exports.on_end((from, transfer)),
-            CopyMessage::Hold { after } => {
-                self.copies.exports.on_hold(self.now, &mut self.shards, from, log, after)
-            }
-            CopyMessage::AskUpload { transfer, upload } => {
-                self.copies.exports.on_ask_upload(context!(self), log, (from, transfer), upload);
-            }
-            CopyMessage::Stage { stage, upload } => {
-                self.restores.on_stage(context!(self), &mut self.shards, from, log, stage, upload)
-            }
-            CopyMessage::Staged { stage, failed } => {
-                self.restores.on_staged(self.now, from, log, stage, failed)
-            }
-            CopyMessage::Unstage { stage } => {
-                self.restores.on_unstage(context!(self), &mut self.shards, from, log, stage)
-            }
-            CopyMessage::Preparing { .. }
-            | CopyMessage::Offer { .. }
-            | CopyMessage::Refused { .. }
-            | CopyMessage::Chunk { .. } => {
-                self.copies.receiver.on_message(now, from, log, &message);
-                self.restores.staging_message(context!(self), &mut self.shards, from, log, message);
-            }
-        }
     }
 
     /// The files have answered.
@@ -335,11 +315,8 @@ impl Node {
                 }
                 if report.applied == Index::ZERO && report.state != CopyState::Opening {
                     // It has just been given its place: what others hold it has not heard yet.
-                    let own = self
-                        .copies
-                        .receiver
-                        .own_report(self.now, &self.shards, log)
-                        .filter(|own| own.applied > Index::ZERO);
+                    let own = self.copies.receiver.own_report(self.now, &self.shards, log);
+                    let own = own.filter(|own| own.applied > Index::ZERO);
                     asked.extend(own.map(|own| (log, own)));
                 }
                 turned.extend(self.copies.reports.insert(log, from, report).then_some(log));
