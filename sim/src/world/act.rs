@@ -94,7 +94,7 @@ impl World {
                 Ok(())
             }
             Action::Ambush { mark, skip, strike } => {
-                self.lie_in_ambush(mark, skip, strike);
+                self.ambushes.lie_in_ambush(mark, skip, strike);
                 Ok(())
             }
             Action::Drift { host, ppm } => {

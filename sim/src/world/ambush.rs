@@ -11,7 +11,7 @@ use crate::view::{Kind, Told};
 
 /// One who waits.
 #[derive(Debug)]
-pub(super) struct Ambush {
+struct Ambush {
     /// For what.
     mark: Mark,
     /// How often nodes may have come to it.
@@ -20,7 +20,13 @@ pub(super) struct Ambush {
     strike: Strike,
 }
 
-impl World {
+/// The faults that are armed to fire when a node reaches a mark.
+#[derive(Default, Debug)]
+pub(super) struct Ambushes {
+    ambushes: Vec<Ambush>,
+}
+
+impl Ambushes {
     /// Somebody begins to wait for the state of that name.
     pub(super) fn lie_in_ambush(&mut self, name: &str, skip: u64, strike: Strike) {
         let known = Mark::ALL.iter().find(|(_, known)| *known == name);
@@ -29,12 +35,26 @@ impl World {
         self.ambushes.push(Ambush { mark, passed, strike });
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.ambushes.is_empty()
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.ambushes.clear();
+    }
+
+    /// Removes and returns the faults whose mark has been reached.
+    fn take_triggered(&mut self) -> Vec<Ambush> {
+        let seen = |ambush: &mut Ambush| marks::reached(ambush.mark) > ambush.passed;
+        self.ambushes.extract_if(.., seen).collect()
+    }
+}
+
+impl World {
     /// An event is over: whoever sees what he has waited for strikes.
     pub(super) fn spring(&mut self) -> Verdict {
         let host = self.acting;
-        let seen = |ambush: &mut Ambush| marks::reached(ambush.mark) > ambush.passed;
-        let struck: Vec<Ambush> = self.ambushes.extract_if(.., seen).collect();
-        for Ambush { mark, strike, .. } in struck {
+        for Ambush { mark, strike, .. } in self.ambushes.take_triggered() {
             self.counts.add(Count::Ambushes);
             tell!(
                 self,

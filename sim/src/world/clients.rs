@@ -338,7 +338,7 @@ impl World {
             self.counts.add(Count::ContentRestored);
         }
         let Some(which) = request.client else {
-            self.probe_answered(host, &request, reply);
+            self.probes.probe_answered(&mut self.counts, host, &request, reply);
             return Ok(());
         };
         if request.asked.operation == Operation::Open {

@@ -43,7 +43,7 @@ pub use probes::{Probe, Probes};
 
 use quorate_core::StopReason;
 
-use self::ambush::Ambush;
+use self::ambush::Ambushes;
 use crate::checks::Checks;
 use crate::clock::Clock;
 use crate::counts::{Count, Counts};
@@ -124,7 +124,7 @@ pub struct World {
     /// A process whose last moment has come.
     dying: Option<usize>,
     /// Those who wait for a rare state.
-    ambushes: Vec<Ambush>,
+    ambushes: Ambushes,
     /// The host whose node was last given an input.
     acting: usize,
     /// What a node said when it ended.
@@ -190,7 +190,7 @@ impl World {
             session_dice: Dice::new(seed, Stream::Sessions),
             failover: Failover::of(&plan),
             late: Vec::new(),
-            ambushes: Vec::new(),
+            ambushes: Ambushes::default(),
             acting: 0,
             dying: None,
             stopped: [const { None }; HOSTS_MAX],

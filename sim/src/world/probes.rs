@@ -12,7 +12,7 @@ use super::World;
 use super::clients::Request;
 use super::workload::{append, table};
 use crate::checks::workloads::{APPENDS, Operation};
-use crate::counts::Count;
+use crate::counts::{Count, Counts};
 use crate::outcome::Verdict;
 
 /// Which node is asked to take a write, into which shard.
@@ -35,6 +35,56 @@ pub struct Probes {
     all: BTreeMap<Probe, State>,
     /// Whether the table is there: asked for, or known to be.
     tables: BTreeMap<(ClusterId, LogId), Option<u64>>,
+}
+
+impl Probes {
+    pub(super) fn probe_answered(
+        &mut self,
+        counts: &mut Counts,
+        host: usize,
+        request: &Request,
+        reply: &Reply,
+    ) {
+        let asked = &request.asked;
+        if matches!(asked.operation, Operation::Restore(_)) {
+            return;
+        }
+        // A file may have become the content that holds no table.
+        if let Reply::Failed(ShardError::Sql(error)) = reply
+            && error.message.starts_with("no such table")
+        {
+            self.tables.remove(&(asked.cluster, asked.log));
+        }
+        let probe = (host, asked.cluster, asked.log);
+        if asked.operation == Operation::Make(APPENDS) {
+            let there = match reply {
+                Reply::Done { .. } => true,
+                Reply::Failed(ShardError::Sql(error)) => error.message.ends_with("already exists"),
+                Reply::Failed(_)
+                | Reply::Compared { .. }
+                | Reply::Session { .. }
+                | Reply::Began { .. }
+                | Reply::Stepped { .. } => false,
+            };
+            if there {
+                self.tables.insert((asked.cluster, asked.log), None);
+            }
+            self.all.insert(probe, State::Refused(format!("table made: {reply:?}")));
+            return;
+        }
+        let state = match reply {
+            Reply::Done { .. } => {
+                counts.add(Count::Probes);
+                State::Done
+            }
+            Reply::Failed(error) => State::Refused(error.to_string()),
+            Reply::Compared { .. }
+            | Reply::Session { .. }
+            | Reply::Began { .. }
+            | Reply::Stepped { .. } => State::Refused("answered otherwise".to_owned()),
+        };
+        self.all.insert(probe, state);
+    }
 }
 
 impl World {
@@ -82,47 +132,5 @@ impl World {
         let asked = self.ask(host, None, (cluster, log), operation, request)?;
         assert_eq!(asked, id, "the number that was foreseen");
         Ok(())
-    }
-
-    pub(super) fn probe_answered(&mut self, host: usize, request: &Request, reply: &Reply) {
-        let asked = &request.asked;
-        if matches!(asked.operation, Operation::Restore(_)) {
-            return;
-        }
-        // A file may have become the content that holds no table.
-        if let Reply::Failed(ShardError::Sql(error)) = reply
-            && error.message.starts_with("no such table")
-        {
-            self.probes.tables.remove(&(asked.cluster, asked.log));
-        }
-        let probe = (host, asked.cluster, asked.log);
-        if asked.operation == Operation::Make(APPENDS) {
-            let there = match reply {
-                Reply::Done { .. } => true,
-                Reply::Failed(ShardError::Sql(error)) => error.message.ends_with("already exists"),
-                Reply::Failed(_)
-                | Reply::Compared { .. }
-                | Reply::Session { .. }
-                | Reply::Began { .. }
-                | Reply::Stepped { .. } => false,
-            };
-            if there {
-                self.probes.tables.insert((asked.cluster, asked.log), None);
-            }
-            self.probes.all.insert(probe, State::Refused(format!("table made: {reply:?}")));
-            return;
-        }
-        let state = match reply {
-            Reply::Done { .. } => {
-                self.counts.add(Count::Probes);
-                State::Done
-            }
-            Reply::Failed(error) => State::Refused(error.to_string()),
-            Reply::Compared { .. }
-            | Reply::Session { .. }
-            | Reply::Began { .. }
-            | Reply::Stepped { .. } => State::Refused("answered otherwise".to_owned()),
-        };
-        self.probes.all.insert(probe, state);
     }
 }
