@@ -12,7 +12,7 @@ use std::time::Duration;
 use rand_core::Rng as _;
 
 use super::conflict::MergePlan;
-use super::context::{context, view};
+use super::context::view;
 use super::document::decode_command;
 use super::merge::Other;
 use super::persist::Then;
@@ -262,7 +262,7 @@ impl Node {
         }
         let Some((node, addr)) = other.coordinator else { return };
         let Some(link) = self.links.usable(node) else {
-            self.dialer.want(context!(self), addr, Some(node));
+            self.want(addr, Some(node));
             return;
         };
         // In the same words as before: the answer to those may be on its way, for a disk can take long.
@@ -492,7 +492,7 @@ impl Node {
                 continue;
             }
             let Some(link) = self.links.usable(node) else {
-                self.dialer.want(context!(self), addr, Some(node));
+                self.want(addr, Some(node));
                 continue;
             };
             self.bring.withdrew.insert(other.cluster, now);

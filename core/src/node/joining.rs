@@ -280,7 +280,7 @@ impl Node {
                 self.joining.next = self.now + soon.min(retry);
                 self.joining.unled = unled.saturating_add(1);
                 if let Some((node, addr)) = coordinator.filter(|(node, _)| *node != from) {
-                    self.dialer.want(context!(self), addr, Some(node));
+                    self.want(addr, Some(node));
                     if self.links.usable(node).is_some() {
                         self.joining.next = self.now;
                     }

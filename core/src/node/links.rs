@@ -413,6 +413,11 @@ impl Node {
             self.close(link);
         }
     }
+
+    /// Dials `addr`, where `node` is expected, unless it is connected or backing off.
+    pub(super) fn want(&mut self, addr: SocketAddr, node: Option<NodeId>) {
+        self.dialer.want(context!(self), addr, node);
+    }
 }
 
 /// The starts of `peer` that are known here: acknowledged by this node, durably or about to be,

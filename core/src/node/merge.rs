@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::conflict::{Inspections, Resolver};
-use super::context::{context, view};
+use super::context::view;
 use super::document::decode_command;
 use super::{Event, Node, Output, State, StopReason, admission};
 use crate::configuration::{Absorption, ConfigCommand, Rejection};
@@ -190,7 +190,7 @@ impl Node {
             return;
         }
         let Some(link) = self.links.usable(node) else {
-            self.dialer.want(context!(self), addr, Some(node));
+            self.want(addr, Some(node));
             return;
         };
         let id = self.next_request();

@@ -421,13 +421,9 @@ impl Node {
             let log = shard.shard.log;
             if self.shards.all.get(&log).is_some_and(|held| held.log().is_settled_leader()) {
                 self.follow_plan_of(shard);
-                let begun = self.duties.tell_begun(view!(self), &self.shards, shard);
-                let status = self.duties.grant_copies(
-                    view!(self),
-                    &mut self.shards,
-                    &mut self.copies,
-                    shard,
-                );
+                let (cx, shards) = (view!(self), &mut self.shards);
+                let begun = self.duties.tell_begun(cx, shards, shard);
+                let status = self.duties.grant_copies(cx, shards, &mut self.copies, shard);
                 for command in begun.into_iter().chain(status) {
                     self.begin_duty(Request::Change(command));
                 }

@@ -286,13 +286,8 @@ impl Sql {
                 return;
             }
             let Some(shard) = local.shards.touch(log) else {
-                let owner = None;
-                self.settle_sql(
-                    cx,
-                    local.shards,
-                    id,
-                    Reply::Failed(ShardError::NotOwner { owner }),
-                );
+                let error = ShardError::NotOwner { owner: None };
+                self.settle_sql(cx, local.shards, id, Reply::Failed(error));
                 return;
             };
             let write = |delivery, transaction| Write { id, transaction, delivery, deadline };
@@ -710,12 +705,8 @@ impl Sql {
         for (id, kind) in lost {
             match kind {
                 SqlKind::Write | SqlKind::Restore(_) | SqlKind::Finish(_, None) => {
-                    self.settle_sql(
-                        cx,
-                        local.shards,
-                        id,
-                        Reply::Failed(ShardError::OutcomeUnknown),
-                    );
+                    let error = ShardError::OutcomeUnknown;
+                    self.settle_sql(cx, local.shards, id, Reply::Failed(error));
                 }
                 // What of it was done nobody here knows any more, and nobody will: nothing is asked of
                 // the transaction again.

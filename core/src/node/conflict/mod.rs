@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use thiserror::Error;
 
-use super::context::{context, view};
+use super::context::view;
 use super::merge::Other;
 use super::{ArchivedShard, CommandError, Node, Output, State, StopReason, admission};
 use crate::configuration::{
@@ -341,7 +341,7 @@ impl Node {
         if self.send_merge(node, MergeMessage::Inspect { id, names, check_rows }) {
             self.merge.resolver.on_sent(now, cluster, id, other.version);
         } else if self.links.usable(node).is_none() {
-            self.dialer.want(context!(self), address, Some(node));
+            self.want(address, Some(node));
         }
     }
 
