@@ -16,13 +16,10 @@
 //! that hangs aborts its process after 15 minutes and reports the condition it was waiting for.
 
 pub mod binary;
-mod clusters;
-mod disk;
 mod door;
 pub mod drivers;
 mod lab;
 mod limit;
-mod line;
 mod net;
 mod node;
 mod proxy;
@@ -30,18 +27,14 @@ mod pty;
 mod used;
 mod view;
 mod wait;
-pub mod writers;
 
 pub use binary::quorate;
-pub use clusters::{Cluster, System};
-pub use disk::appends;
 pub use door::Door;
 pub use lab::{Lab, at_rest, hazelcast};
 pub use limit::Limit;
-pub use line::Line;
 pub use node::Node;
 pub use proxy::{Proxy, exchange};
 pub use pty::Pty;
 pub use used::{Used, resident_kb, worked_us};
 pub use view::{Server, View};
-pub use wait::{Over, eventually, holds_for, measure, median_and_worst};
+pub use wait::{Over, eventually, holds_for, measure};

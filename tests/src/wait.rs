@@ -69,11 +69,3 @@ impl Drop for Over<'_> {
         self.0.store(true, Ordering::Relaxed);
     }
 }
-
-/// The one in the middle, and the largest.
-#[must_use]
-pub fn median_and_worst(values: &mut [f64]) -> (f64, f64) {
-    values.sort_by(f64::total_cmp);
-    let at = |at: usize| values.get(at).copied().unwrap_or(f64::NAN);
-    (at(values.len() / 2), at(values.len().saturating_sub(1)))
-}

@@ -1,0 +1,86 @@
+//! Benchmarks of real Quorate processes in private network namespaces.
+
+mod clients;
+mod clusters;
+mod compare;
+mod copies;
+mod lifecycle;
+mod report;
+mod writers;
+mod writes;
+
+use std::time::Duration;
+
+use clap::{Args, Parser};
+use quorate_tests::Lab;
+use tokio::runtime::{Builder, Runtime};
+
+/// Benchmark real Quorate processes
+///
+/// Requires root and iproute2, because every cluster runs in its own network namespace. Data is
+/// stored in the system's temporary directory. Targets are printed, not enforced. Build with
+/// --release, or set QUORATE_BIN to the server binary to measure.
+#[derive(Parser)]
+#[command(name = "bench")]
+enum Command {
+    /// Cluster formation, join and election times, and the cost of an idle node
+    Lifecycle(lifecycle::Options),
+    /// Insert throughput, latency and CPU time for each way of reaching a shard's owner
+    Writes(Load),
+    /// Inserts and failover compared with etcd and MariaDB Galera
+    ///
+    /// Each round starts three servers of each system, inserts single rows at the leader, then
+    /// kills the leader and checks that no acknowledged row is lost. All systems run with full
+    /// durability. Systems that are not installed are skipped; the Debian packages are
+    /// etcd-server, mariadb-server, galera-4 and rsync.
+    Compare(compare::Options),
+    /// Layout propagation to many clients, and write stalls during client failover
+    Clients(clients::Options),
+    /// Full sync, delta sync, reads and owner failover with a large database
+    Copies(copies::Options),
+}
+
+/// The write load of a measurement.
+#[derive(Args)]
+struct Load {
+    /// Duration of each measurement
+    #[arg(long = "seconds", value_name = "SECONDS", default_value = "3", value_parser = seconds)]
+    duration: Duration,
+    /// Numbers of concurrent writers, separated by commas
+    #[arg(long, value_delimiter = ',', default_value = "1,16,64")]
+    writers: Vec<usize>,
+}
+
+fn seconds(text: &str) -> Result<Duration, writers::Error> {
+    Ok(Duration::try_from_secs_f64(text.parse()?)?)
+}
+
+fn main() {
+    let command = Command::parse();
+    // Build the server first: cargo has no network access inside a namespace.
+    quorate_tests::quorate();
+    match command {
+        Command::Lifecycle(options) => lifecycle::run(&options),
+        Command::Writes(load) => in_lab(|lab| writes::run(lab, &load)),
+        Command::Compare(options) => compare::run(&options),
+        Command::Clients(options) => in_lab(|lab| clients::run(lab, &options)),
+        Command::Copies(options) => in_lab(|lab| copies::run(lab, &options)),
+    }
+}
+
+/// Runs `work` on a thread inside a new loopback-only network namespace.
+fn in_lab(work: impl FnOnce(&Lab) + Send) {
+    let lab = Lab::loopback();
+    lab.inside(1, || work(&lab));
+}
+
+/// Runs `future` on this thread's runtime, which also drives the connections opened earlier.
+///
+/// Clients share the machine with the servers, so they are limited to a single thread.
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    thread_local! {
+        static RUNTIME: Runtime =
+            Builder::new_current_thread().enable_all().build().expect("create a runtime");
+    }
+    RUNTIME.with(|runtime| runtime.block_on(future))
+}
