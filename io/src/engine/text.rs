@@ -51,8 +51,9 @@ fn is_of_a_word(c: char) -> bool {
 
 /// Where the scan of a script stands, by the rules of `sqlite3_complete`: a trigger ends at an `END`
 /// between two semicolons, every other statement at the first one.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum State {
+    #[default]
     Start,
     Normal,
     Explain,
@@ -105,6 +106,44 @@ pub fn statements(script: &str) -> Vec<&str> {
         found.push(begin);
     }
     found
+}
+
+/// Reads a text line by line, each once, and knows whether it stands between statements.
+#[derive(Default)]
+pub struct Scanner {
+    state: State,
+    /// What ends the string or the comment that is open.
+    open: Option<&'static str>,
+}
+
+impl Scanner {
+    /// More of the text: whole lines, but for the last.
+    pub fn feed(&mut self, text: &str) {
+        let mut rest = text;
+        loop {
+            if let Some(end) = self.open {
+                let Some(at) = rest.find(end) else { return };
+                rest = &rest[at + end.len()..];
+                self.open = None;
+            }
+            let Some((token, behind)) = token(rest) else { return };
+            self.state = self.state.after(token);
+            self.open = missing_delimiter(&rest[..rest.len() - behind.len()]);
+            rest = behind;
+        }
+    }
+
+    /// Whether all statements have their end, and no comment is open.
+    pub fn is_between(&self) -> bool {
+        self.state == State::Start && self.open.is_none()
+    }
+}
+
+/// Returns the closing delimiter of `token` if it is an unterminated string or block comment.
+fn missing_delimiter(token: &str) -> Option<&'static str> {
+    let pairs = [("/*", "*/"), ("'", "'"), ("\"", "\""), ("`", "`"), ("[", "]")];
+    let (open, close) = pairs.into_iter().find(|(open, _)| token.starts_with(open))?;
+    (!token[open.len()..].ends_with(close)).then_some(close)
 }
 
 impl Token<'_> {

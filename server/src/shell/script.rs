@@ -2,8 +2,10 @@
 
 use std::io::BufRead;
 
+use quorate_io::engine::text::Scanner;
+
 use super::errors::Problem;
-use super::statement::{Scanner, split};
+use super::statement::split;
 
 /// The longest text without an end of a statement, in bytes. A server takes less; what is longer is not
 /// read to its end.

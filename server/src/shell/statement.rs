@@ -1,59 +1,7 @@
 //! Where a statement ends: SQLite's own rule (`sqlite3_complete`), so that what a person types there can
 //! be typed here, with strings, comments and the bodies of triggers.
 
-/// Where the text stands, as far as it has been read.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum State {
-    /// Between statements.
-    #[default]
-    Start,
-    /// In a statement that ends with the next semicolon.
-    Normal,
-    /// Behind EXPLAIN, which may stand before CREATE TRIGGER.
-    Explain,
-    /// Behind CREATE, and TEMP if it is there.
-    Create,
-    /// In a trigger, which ends with `; END ;`.
-    Trigger,
-    /// In a trigger, behind a semicolon.
-    Semicolon,
-    /// In a trigger, behind a semicolon and END.
-    End,
-}
-
-/// What counts of a piece of text.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Piece {
-    Semicolon,
-    Blank,
-    Explain,
-    Create,
-    Temp,
-    Trigger,
-    End,
-    Other,
-}
-
-impl State {
-    /// The table of SQLite's `complete.c`.
-    fn after(self, piece: Piece) -> Self {
-        use Piece as P;
-        match (self, piece) {
-            (state, P::Blank) => state,
-            (Self::Trigger | Self::Semicolon, P::Semicolon) => Self::Semicolon,
-            (_, P::Semicolon) => Self::Start,
-            (Self::Start, P::Explain) => Self::Explain,
-            // EXPLAIN QUERY PLAN.
-            (Self::Explain, P::Other) => Self::Explain,
-            (Self::Start | Self::Explain, P::Create) => Self::Create,
-            (Self::Create, P::Temp) => Self::Create,
-            (Self::Create, P::Trigger) => Self::Trigger,
-            (Self::Semicolon, P::End) => Self::End,
-            (Self::Trigger | Self::Semicolon | Self::End, _) => Self::Trigger,
-            (Self::Start | Self::Normal | Self::Explain | Self::Create, _) => Self::Normal,
-        }
-    }
-}
+use quorate_io::engine::text::{Scanner, Token, Tokens, statements};
 
 /// A statement, with its semicolon if it has one.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -66,40 +14,6 @@ pub(super) struct Statement<'a> {
     pub(super) complete: bool,
 }
 
-/// Reads a text line by line, each once, and knows whether it stands between statements.
-#[derive(Default)]
-pub(super) struct Scanner {
-    state: State,
-    /// What ends the string or the comment that is open.
-    open: Option<&'static str>,
-}
-
-impl Scanner {
-    /// More of the text: whole lines, but for the last.
-    pub(super) fn feed(&mut self, text: &str) {
-        let mut rest = text;
-        loop {
-            if let Some(end) = self.open {
-                let Some(at) = rest.find(end) else { return };
-                rest = &rest[at + end.len()..];
-                self.open = None;
-            }
-            if rest.is_empty() {
-                return;
-            }
-            let Next { piece, length, open } = next(rest);
-            self.state = self.state.after(piece);
-            self.open = open;
-            rest = &rest[length..];
-        }
-    }
-
-    /// Whether all statements have their end, and no comment is open.
-    pub(super) fn is_between(&self) -> bool {
-        self.state == State::Start && self.open.is_none()
-    }
-}
-
 /// Whether all statements of a text have their end, and no comment is open at the end.
 pub(super) fn is_complete(text: &str) -> bool {
     let mut scanner = Scanner::default();
@@ -109,95 +23,35 @@ pub(super) fn is_complete(text: &str) -> bool {
 
 /// The statements of a text; what is only blank or comment is none. The last one may not have its end.
 pub(super) fn split(text: &str) -> Vec<Statement<'_>> {
-    let (mut statements, mut state) = (Vec::new(), State::Start);
-    // Where the statement begins, with its comments, and where its first word does.
-    let (mut begin, mut word) = (0, None);
-    let (mut at, mut counted, mut lines) = (0, 0, 0);
-    let mut of = |begin: usize, word: usize, end: usize, complete: bool| {
-        lines += text[counted..word].matches('\n').count();
+    let offset = |part: &str| part.as_ptr().addr() - text.as_ptr().addr();
+    let (mut counted, mut lines_before) = (0, 0);
+    let locate = |part: &str| {
+        let (begin, end) = (offset(part), offset(part) + part.len());
+        let word = offset(skip_space(part));
+        lines_before += text[counted..word].matches('\n').count();
         counted = word;
-        Statement { text: text[begin..end].trim(), lines_before: lines, complete }
+        // Only a semicolon ends a statement before the end of the text.
+        let complete = end < text.len();
+        Statement { text: text[begin..end + usize::from(complete)].trim(), lines_before, complete }
     };
-    while at < text.len() {
-        let Next { piece, length, .. } = next(&text[at..]);
-        state = state.after(piece);
-        if !matches!(piece, Piece::Blank | Piece::Semicolon) {
-            word.get_or_insert(at);
-        }
-        at += length;
-        if state == State::Start && piece == Piece::Semicolon {
-            statements.extend(word.map(|word| of(begin, word, at, true)));
-            (begin, word) = (at, None);
-        }
-    }
-    statements.extend(word.map(|word| of(begin, word, at, false)));
-    statements
+    statements(text).into_iter().map(locate).collect()
 }
 
 /// The first word of a statement, in capitals; comments before it do not count.
 pub(super) fn first_word(text: &str) -> String {
-    let mut rest = text;
-    while !rest.is_empty() {
-        let Next { piece, length, .. } = next(rest);
-        if piece != Piece::Blank {
-            let word: String = rest.chars().take_while(|c| is_of_word(*c)).collect();
-            return word.to_ascii_uppercase();
-        }
-        rest = &rest[length..];
-    }
-    String::new()
-}
-
-fn is_of_word(c: char) -> bool {
-    c.is_ascii_alphanumeric() || c == '_' || c == '$' || !c.is_ascii()
-}
-
-/// The first piece of a text.
-struct Next {
-    piece: Piece,
-    /// Its length in bytes.
-    length: usize,
-    /// What would end it, where the text ends before.
-    open: Option<&'static str>,
-}
-
-/// The first piece of a text that is not empty.
-fn next(text: &str) -> Next {
-    let whole = |piece, length| Next { piece, length, open: None };
-    let to = |piece, from: usize, end: &'static str| match text[from..].find(end) {
-        Some(found) => whole(piece, from + found + end.len()),
-        None => Next { piece, length: text.len(), open: Some(end) },
-    };
-    let first = text.chars().next().unwrap_or(' ');
-    match first {
-        ';' => whole(Piece::Semicolon, 1),
-        // Its line may be the last one.
-        _ if text.starts_with("--") => Next { open: None, ..to(Piece::Blank, 2, "\n") },
-        _ if text.starts_with("/*") => to(Piece::Blank, 2, "*/"),
-        // A doubled quote inside ends one string and begins the next: it comes to the same.
-        '\'' => to(Piece::Other, 1, "'"),
-        '"' => to(Piece::Other, 1, "\""),
-        '`' => to(Piece::Other, 1, "`"),
-        '[' => to(Piece::Other, 1, "]"),
-        ' ' | '\t' | '\n' | '\r' | '\x0c' => whole(Piece::Blank, 1),
-        _ if is_of_word(first) => {
-            let length = text.find(|c| !is_of_word(c)).unwrap_or(text.len());
-            whole(keyword(&text[..length]), length)
-        }
-        other => whole(Piece::Other, other.len_utf8()),
+    match Tokens(skip_space(text)).next() {
+        Some(Token::Word(word)) => word.to_ascii_uppercase(),
+        _ => String::new(),
     }
 }
 
-fn keyword(word: &str) -> Piece {
-    let is = |keyword: &str| word.eq_ignore_ascii_case(keyword);
-    match () {
-        () if is("CREATE") => Piece::Create,
-        () if is("TRIGGER") => Piece::Trigger,
-        () if is("TEMP") || is("TEMPORARY") => Piece::Temp,
-        () if is("END") => Piece::End,
-        () if is("EXPLAIN") => Piece::Explain,
-        () => Piece::Other,
+/// Returns `text` without its leading whitespace and comments.
+fn skip_space(mut text: &str) -> &str {
+    let mut tokens = Tokens(text);
+    while tokens.next() == Some(Token::Space) {
+        text = tokens.0;
     }
+    text
 }
 
 #[cfg(test)]
