@@ -96,9 +96,9 @@ impl Gate {
     pub(crate) fn failed(&self, from: IpAddr, now: Instant) -> Duration {
         let source = Source::from(from);
         let mut state = self.state();
-        let known = state.failures.get(&source).copied().filter(|f| f.is_fresh(now));
-        if known.is_none() && state.failures.len() >= FAILURES_MAX {
-            state.make_room(now);
+        let known = state.failures.get(&source).copied().filter(|f| f.expiry() > now);
+        if known.is_none() {
+            make_room(&mut state.failures, FAILURES_MAX, now, Failures::expiry);
         }
         let count = known.map_or(0, |f| f.count).saturating_add(1);
         state.failures.insert(source, Failures { count, last: now });
@@ -114,22 +114,26 @@ impl Gate {
 }
 
 impl Failures {
-    fn is_fresh(&self, now: Instant) -> bool {
-        now.duration_since(self.last) < FAILURES_FORGOTTEN_AFTER
+    fn expiry(&self) -> Instant {
+        self.last + FAILURES_FORGOTTEN_AFTER
     }
 }
 
-impl State {
-    /// Forgets the stale ones, or if there are none the one that failed longest ago.
-    fn make_room(&mut self, now: Instant) {
-        self.failures.retain(|_, f| f.is_fresh(now));
-        if self.failures.len() >= FAILURES_MAX {
-            let oldest =
-                self.failures.iter().min_by_key(|(_, f)| f.last).map(|(source, _)| *source);
-            if let Some(oldest) = oldest {
-                self.failures.remove(&oldest);
-            }
-        }
+/// Frees a slot in a rate limiter's `table` if it holds `capacity` entries: drops the expired
+/// entries or, if there are none, the entry that expires first.
+pub fn make_room<K: Copy + Eq + Hash, V, T: Ord>(
+    table: &mut HashMap<K, V>,
+    capacity: usize,
+    now: T,
+    expiry: impl Fn(&V) -> T,
+) {
+    if table.len() >= capacity {
+        table.retain(|_, entry| expiry(entry) > now);
+    }
+    if table.len() >= capacity
+        && let Some((&first, _)) = table.iter().min_by_key(|(_, entry)| expiry(entry))
+    {
+        table.remove(&first);
     }
 }
 

@@ -36,5 +36,5 @@ pub use credentials::{Credentials, EncryptionSettings};
 pub use events::{NetCounters, NetEvent, Trouble};
 pub use filter::{AddressFilter, AddressPattern, PatternError};
 pub use interfaces::loopback_only;
-pub use limits::Source;
+pub use limits::{Source, make_room};
 pub use transport::Transport;

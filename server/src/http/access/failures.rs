@@ -1,10 +1,12 @@
 //! Wrong credentials, counted by where they come from: whoever guesses is made to wait.
 
-use std::collections::BTreeMap;
-use std::hash::{BuildHasher as _, RandomState};
-use std::net::{IpAddr, Ipv6Addr};
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, Hash, RandomState};
+use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use quorate_io::net::{Source, make_room};
 
 /// So many attempts may fail at once.
 const ATTEMPTS_MAX: u32 = 10;
@@ -21,9 +23,9 @@ const PARTIES_MAX: usize = 4096;
 pub(super) struct Guesses {
     names: RandomState,
     /// By address and name.
-    at_one: Failures<(IpAddr, u64)>,
+    at_one: Failures<(Source, u64)>,
     /// By address.
-    at_all: Failures<IpAddr>,
+    at_all: Failures<Source>,
 }
 
 impl Guesses {
@@ -32,16 +34,16 @@ impl Guesses {
     /// # Errors
     /// It has tried too often: the seconds until it may again.
     pub(super) fn attempt(&self, ip: IpAddr, user: &str, now: Instant) -> Result<(), u64> {
-        let one = (network(ip), self.names.hash_one(user));
+        let one = (Source::from(ip), self.names.hash_one(user));
         self.at_one.count(one, REFILL, now)?;
-        let all = self.at_all.count(network(ip), REFILL / NAMES, now);
+        let all = self.at_all.count(Source::from(ip), REFILL / NAMES, now);
         all.inspect_err(|_| self.at_one.take_back(one, REFILL))
     }
 
     /// The last attempt from there was right, or was never looked at.
     pub(super) fn pardon(&self, ip: IpAddr, user: &str) {
-        self.at_one.take_back((network(ip), self.names.hash_one(user)), REFILL);
-        self.at_all.take_back(network(ip), REFILL / NAMES);
+        self.at_one.take_back((Source::from(ip), self.names.hash_one(user)), REFILL);
+        self.at_all.take_back(Source::from(ip), REFILL / NAMES);
     }
 }
 
@@ -50,7 +52,7 @@ impl Guesses {
 /// An attempt moves that by the time after which there is another one; it may not lie further ahead than
 /// [`ATTEMPTS_MAX`] times [`REFILL`].
 pub(super) struct Failures<P> {
-    forgotten: Mutex<BTreeMap<P, Instant>>,
+    forgotten: Mutex<HashMap<P, Instant>>,
 }
 
 impl<P> Default for Failures<P> {
@@ -59,17 +61,17 @@ impl<P> Default for Failures<P> {
     }
 }
 
-impl Failures<IpAddr> {
+impl Failures<Source> {
     /// Something wrong has come from there.
     ///
     /// # Errors
     /// That was too often: the seconds until it may try again.
     pub(super) fn attempt(&self, ip: IpAddr, now: Instant) -> Result<(), u64> {
-        self.count(network(ip), REFILL, now)
+        self.count(Source::from(ip), REFILL, now)
     }
 }
 
-impl<P: Ord + Copy> Failures<P> {
+impl<P: Copy + Eq + Hash> Failures<P> {
     fn count(&self, party: P, each: Duration, now: Instant) -> Result<(), u64> {
         let mut forgotten = self.forgotten.lock().unwrap_or_else(PoisonError::into_inner);
         let ahead = forgotten.get(&party).map_or(Duration::ZERO, |at| at.duration_since(now));
@@ -78,8 +80,8 @@ impl<P: Ord + Copy> Failures<P> {
         if over > Duration::ZERO {
             return Err(over.as_secs() + 1);
         }
-        if forgotten.len() >= PARTIES_MAX && !forgotten.contains_key(&party) {
-            make_room(&mut forgotten, now);
+        if !forgotten.contains_key(&party) {
+            make_room(&mut forgotten, PARTIES_MAX, now, |at| *at);
         }
         forgotten.insert(party, now + ahead);
         Ok(())
@@ -90,22 +92,6 @@ impl<P: Ord + Copy> Failures<P> {
         if let Some(at) = forgotten.get_mut(&party) {
             *at = at.checked_sub(each).unwrap_or(*at);
         }
-    }
-}
-
-fn make_room<P: Ord + Copy>(forgotten: &mut BTreeMap<P, Instant>, now: Instant) {
-    forgotten.retain(|_, at| *at > now);
-    if forgotten.len() >= PARTIES_MAX {
-        let quietest = forgotten.iter().min_by_key(|(_, at)| **at).map(|(party, _)| *party);
-        quietest.map(|party| forgotten.remove(&party));
-    }
-}
-
-/// What one party holds: with IPv6 that is a network of 64 bits at least.
-fn network(ip: IpAddr) -> IpAddr {
-    match ip {
-        IpAddr::V4(_) => ip,
-        IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() & !u128::from(u64::MAX)).into(),
     }
 }
 

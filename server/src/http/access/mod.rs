@@ -35,6 +35,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use quorate_core::client::Rights;
 use quorate_core::configuration::{Configuration, PasswordHash, TokenHash, UserRole};
+use quorate_io::net::Source;
 
 pub(crate) use passwords::Password;
 pub(super) use tokens::{generate, is_over};
@@ -196,7 +197,7 @@ pub(super) struct Access {
     tokens: Tokens,
     passwords: Passwords,
     guesses: Guesses,
-    wrong_tokens: Failures<IpAddr>,
+    wrong_tokens: Failures<Source>,
 }
 
 impl Access {
