@@ -1,5 +1,6 @@
 //! Which of a host's addresses to use, and whose datagrams to heed.
 
+use std::fmt;
 use std::net::IpAddr;
 
 use thiserror::Error;
@@ -20,8 +21,14 @@ impl Patterns {
     /// `<trusted-interfaces>`: whether a datagram from `address` is heeded. An empty list trusts
     /// all. This is a filter against noise, not a proof: only the handshake proves who a peer is.
     #[must_use]
-    pub fn trusted(&self, address: IpAddr) -> bool {
+    pub fn allows(&self, address: IpAddr) -> bool {
         self.0.is_empty() || self.matches(address)
+    }
+}
+
+impl fmt::Display for Patterns {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&join(&self.0))
     }
 }
 

@@ -1,6 +1,6 @@
 //! What a node needs from the two files, every default applied.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use quorate_core::Timings;
@@ -165,12 +165,6 @@ impl Settings {
 }
 
 impl MulticastSettings {
-    /// Whether a datagram from `address` is heeded; see [`Patterns::trusted`].
-    #[must_use]
-    pub fn trusts(&self, address: IpAddr) -> bool {
-        self.trusted.trusted(address)
-    }
-
     fn of(multicast: Multicast) -> Self {
         let Multicast { group, port, time_to_live, loopback, trusted, .. } = multicast;
         Self { group, port, time_to_live, loopback, trusted }

@@ -15,9 +15,9 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::bind::StartError;
 use super::config::NetConfig;
 use super::events::NetEvent;
-use super::filter::AddressFilter;
 use super::interfaces::{self, HostAddress};
 use super::shared::Shared;
+use crate::config::Patterns;
 
 /// Between two looks at the host's interfaces.
 const POLL: Duration = Duration::from_secs(1);
@@ -36,7 +36,7 @@ pub(crate) enum Shown {
 /// The address, and what it is chosen by.
 pub(crate) struct Advertised {
     /// The bound address, which stands for all, and the filter; `None`: an operator has chosen.
-    choice: Option<(IpAddr, AddressFilter)>,
+    choice: Option<(IpAddr, Patterns)>,
     state: Mutex<State>,
 }
 
@@ -150,7 +150,7 @@ mod tests {
 
     fn advertised(address: &str) -> Advertised {
         let state = State { address: address.parse().unwrap(), shown: BTreeMap::new() };
-        Advertised { choice: Some((ANY, AddressFilter::default())), state: Mutex::new(state) }
+        Advertised { choice: Some((ANY, Patterns::default())), state: Mutex::new(state) }
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::credentials::Credentials;
-use super::filter::AddressFilter;
+use crate::config::Patterns;
 
 /// The first port that is tried unless another is configured.
 pub const PORT_DEFAULT: u16 = 2434;
@@ -35,7 +35,7 @@ pub struct NetConfig {
     /// What others are told to dial, when it differs from the bound address.
     pub public_address: Option<PublicAddress>,
     /// The `interfaces` filter: which of this host's addresses may be used. Empty: all.
-    pub interfaces: AddressFilter,
+    pub interfaces: Patterns,
     /// Multicast discovery; `None`: off.
     pub multicast: Option<MulticastConfig>,
     /// Bounds and time-outs.
@@ -64,7 +64,7 @@ pub struct MulticastConfig {
     /// loopback interface they always do.
     pub loopback: bool,
     /// Whose datagrams are heeded (`trusted-interfaces`). Empty: everyone's.
-    pub trusted: AddressFilter,
+    pub trusted: Patterns,
     /// Between two looks at the host's interfaces, to join again on one that has come back.
     pub poll: Duration,
 }
@@ -77,7 +77,7 @@ impl Default for MulticastConfig {
             port: 2434,
             ttl: 32,
             loopback: true,
-            trusted: AddressFilter::default(),
+            trusted: Patterns::default(),
             poll: Duration::from_secs(1),
         }
     }
@@ -148,7 +148,7 @@ impl NetConfig {
             reuse_address: true,
             outbound_ports: Vec::new(),
             public_address: None,
-            interfaces: AddressFilter::default(),
+            interfaces: Patterns::default(),
             multicast: Some(MulticastConfig::default()),
             limits: NetLimits::default(),
         }

@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::advertised::Shown;
-use super::filter::AddressFilter;
+use crate::config::Patterns;
 
 /// One address of one interface.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -57,7 +57,7 @@ pub(crate) fn list() -> io::Result<Vec<HostAddress>> {
 pub(crate) fn for_multicast(
     all: &[HostAddress],
     bind: IpAddr,
-    filter: &AddressFilter,
+    filter: &Patterns,
 ) -> BTreeSet<MulticastInterface> {
     let usable = |loopback: bool| {
         let mut chosen = BTreeSet::new();
@@ -92,7 +92,7 @@ pub(crate) fn for_multicast(
 pub(crate) fn best(
     all: &[HostAddress],
     bind: IpAddr,
-    filter: &AddressFilter,
+    filter: &Patterns,
     shown: impl Fn(IpAddr) -> Shown,
 ) -> Option<IpAddr> {
     let v4_only = bind.is_ipv4();
@@ -111,16 +111,16 @@ pub(crate) fn best(
     let chosen = candidates.filter(usable).min_by_key(|h| rank(h));
     match chosen {
         Some(host) => Some(host.ip),
-        None if filter.is_empty() => Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
+        None if filter.0.is_empty() => Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
         None => None,
     }
 }
 
 /// The loopback address to listen on, if the filter allows one and no other address of this host.
 #[must_use]
-pub fn loopback_only(filter: &AddressFilter) -> Option<IpAddr> {
+pub fn loopback_only(filter: &Patterns) -> Option<IpAddr> {
     let is_network = |host: &HostAddress| !host.ip.is_loopback() && filter.allows(host.ip);
-    if filter.is_empty() || list().ok()?.iter().any(is_network) {
+    if filter.0.is_empty() || list().ok()?.iter().any(is_network) {
         return None;
     }
     // 127.0.0.2 and up are usable although the system does not list them.
@@ -154,7 +154,7 @@ mod tests {
             assert!(!is_of_containers(name), "{name}");
         }
         let all = [host(2, "lxcbr0", "10.0.3.1"), host(3, "br-lan", "192.168.1.5")];
-        let best = best(&all, ANY, &AddressFilter::default(), |_| Shown::Nothing);
+        let best = best(&all, ANY, &Patterns::default(), |_| Shown::Nothing);
         assert_eq!(best, "192.168.1.5".parse().ok());
     }
 
@@ -162,7 +162,7 @@ mod tests {
     fn an_address_that_an_interface_was_given_later_is_not_taken_for_its_own() {
         // As `keepalived` does it.
         let all = [host(2, "eth0", "10.0.0.12"), host(2, "eth0", "10.0.0.5")];
-        let none = AddressFilter::default();
+        let none = Patterns::default();
         assert_eq!(best(&all, ANY, &none, |_| Shown::Nothing), "10.0.0.12".parse().ok());
         let chosen: Vec<_> = for_multicast(&all, ANY, &none).into_iter().map(|i| i.ip).collect();
         assert_eq!(chosen, [Ipv4Addr::new(10, 0, 0, 12)]);
@@ -173,8 +173,8 @@ mod tests {
         HostAddress { index, name: name.into(), ip, up: true, point_to_point: name == "tun0" }
     }
 
-    fn filter(pattern: &str) -> AddressFilter {
-        AddressFilter::new(vec![pattern.parse().unwrap()])
+    fn filter(pattern: &str) -> Patterns {
+        Patterns(vec![crate::config::AddressPattern::parse(pattern).unwrap()])
     }
 
     fn names(chosen: &BTreeSet<MulticastInterface>) -> Vec<&str> {
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn multicast_uses_every_network_by_default_and_loopback_alone_when_bound_there() {
-        let none = AddressFilter::default();
+        let none = Patterns::default();
         assert_eq!(names(&for_multicast(&machine(), ANY, &none)), ["docker0", "eth0", "eth1"]);
         let loopback = "127.0.0.1".parse().unwrap();
         assert_eq!(names(&for_multicast(&machine(), loopback, &none)), ["lo"]);
@@ -210,7 +210,7 @@ mod tests {
     fn an_interface_that_is_down_is_not_used() {
         let mut all = machine();
         all.iter_mut().filter(|h| h.name == "eth0").for_each(|h| h.up = false);
-        let none = AddressFilter::default();
+        let none = Patterns::default();
         assert_eq!(names(&for_multicast(&all, ANY, &none)), ["docker0", "eth1"]);
         let eth0 = "10.0.0.7".parse().unwrap();
         assert!(for_multicast(&all, eth0, &none).is_empty(), "never falls back to loopback");
@@ -218,7 +218,7 @@ mod tests {
 
     #[test]
     fn the_best_address_is_of_a_real_network_that_the_filter_allows() {
-        let none = AddressFilter::default();
+        let none = Patterns::default();
         let best = |all: &[HostAddress], filter| best(all, ANY, filter, |_| Shown::Nothing);
         assert_eq!(best(&machine(), &none), "10.0.0.7".parse().ok());
         let (eth1, nowhere) = (filter("192.168.1.0-9"), filter("11.*.*.*"));

@@ -13,7 +13,6 @@ mod bind;
 mod config;
 mod credentials;
 mod events;
-mod filter;
 pub mod frame;
 pub mod handshake;
 mod interfaces;
@@ -34,7 +33,6 @@ pub use config::{
 };
 pub use credentials::{Credentials, EncryptionSettings};
 pub use events::{NetCounters, NetEvent, Trouble};
-pub use filter::{AddressFilter, AddressPattern, PatternError};
 pub use interfaces::loopback_only;
 pub use limits::{Source, make_room};
 pub use transport::Transport;

@@ -9,10 +9,10 @@ use quorate_core::configuration::{Configuration, DatabaseRules, check_server_nam
 use quorate_core::shard::ShardLimits;
 use quorate_core::{NodeConfig, Protocol};
 use quorate_io::config::{
-    self, ConfigError, DatabaseConfig, Hazelcast, Level, Note, Secret, Settings, Variables,
+    ConfigError, DatabaseConfig, Hazelcast, Level, Note, Secret, Settings, Variables,
 };
 use quorate_io::discovery::Sources;
-use quorate_io::net::{self, AddressFilter, Credentials, MulticastConfig, NetConfig};
+use quorate_io::net::{self, Credentials, MulticastConfig, NetConfig};
 use quorate_io::runtime::Setup;
 use tracing::{info, warn};
 
@@ -52,7 +52,7 @@ pub(super) fn prepare(args: &Start) -> Result<Prepared, Failure> {
     for warning in &warnings {
         warn!("{warning}");
     }
-    let mut net = net(args, &settings)?;
+    let mut net = net(args, &settings);
     let loopback_default = loopback::applies(args, &settings);
     if loopback_default {
         loopback::check_discovery(&settings)?;
@@ -228,7 +228,7 @@ fn warnings(args: &Start, settings: &Settings) -> Vec<String> {
     warnings
 }
 
-fn net(args: &Start, settings: &Settings) -> Result<NetConfig, Failure> {
+fn net(args: &Start, settings: &Settings) -> NetConfig {
     let encryption = settings.encryption.as_ref().map(|e| net::EncryptionSettings {
         passphrase: e.password.expose().to_owned(),
         salt: e.salt.clone(),
@@ -246,7 +246,7 @@ fn net(args: &Start, settings: &Settings) -> Result<NetConfig, Failure> {
     let mut net = NetConfig::new(credentials);
     net.bind = args.bind.unwrap_or(net.bind);
     if settings.interfaces.enabled {
-        net.interfaces = filter(&settings.interfaces.patterns)?;
+        net.interfaces = settings.interfaces.patterns.clone();
         if net.bind.is_unspecified()
             && let Some(address) = net::loopback_only(&net.interfaces)
         {
@@ -259,24 +259,15 @@ fn net(args: &Start, settings: &Settings) -> Result<NetConfig, Failure> {
     net.port_count = settings.port.count;
     net.reuse_address = settings.reuse_address;
     net.outbound_ports = settings.outbound_ports.iter().map(|(low, high)| *low..=*high).collect();
-    net.multicast = match &settings.multicast {
-        Some(multicast) => Some(MulticastConfig {
-            group: multicast.group,
-            port: multicast.port,
-            ttl: multicast.time_to_live,
-            trusted: filter(&multicast.trusted)?,
-            ..MulticastConfig::default()
-        }),
-        None => None,
-    };
+    net.multicast = settings.multicast.as_ref().map(|multicast| MulticastConfig {
+        group: multicast.group,
+        port: multicast.port,
+        ttl: multicast.time_to_live,
+        trusted: multicast.trusted.clone(),
+        ..MulticastConfig::default()
+    });
     net.limits.connect_timeout = settings.connect_timeout;
-    Ok(net)
-}
-
-fn filter(patterns: &config::Patterns) -> Result<AddressFilter, Failure> {
-    let parsed = patterns.0.iter().map(|pattern| pattern.to_string().parse());
-    let parsed = parsed.collect::<Result<_, net::PatternError>>();
-    parsed.map(AddressFilter::new).map_err(|error| Failure::Usage(error.to_string()))
+    net
 }
 
 #[cfg(test)]

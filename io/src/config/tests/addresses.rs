@@ -45,6 +45,9 @@ fn patterns_match_exactly_what_they_say() {
         ("10.3.10.4-18", "10.3.10.19", false),
         ("10.3.*.4-18", "10.3.200.5", true),
         ("*.*.*.*", "1.2.3.4", true),
+        ("10.*.1-2.3", "10.200.2.3", true),
+        ("127.0.0.1", "::1", false),
+        ("fe80:0:0:0:*:*:*:*", "fe80::a:b:c:d", true),
         ("10.3.10.7", "::ffff:10.3.10.7", true),
         ("::ffff:10.3.10.7", "10.3.10.7", true),
         ("10.3.10.*", "fe80::1", false),
@@ -70,6 +73,8 @@ fn what_is_no_pattern_is_refused() {
         "10.3.16.1.2",
         "10.3.16.256",
         "10.3.16.5-4",
+        "10.3.9-4.1",
+        "1.2.3.-",
         "10.3.16.-4",
         "10.3.16.4-",
         "10.3.16.+4",
@@ -96,10 +101,10 @@ fn what_is_no_pattern_is_refused() {
 
 #[test]
 fn an_empty_list_trusts_all_and_a_list_only_its_own() {
-    assert!(Patterns::default().trusted(ip("8.8.8.8")));
+    assert!(Patterns::default().allows(ip("8.8.8.8")));
     let listed = patterns(&["192.168.1.*", "10.0.0.1-9"]);
-    assert!(listed.trusted(ip("192.168.1.200")) && listed.trusted(ip("10.0.0.9")));
-    assert!(!listed.trusted(ip("10.0.0.10")) && !listed.trusted(ip("::1")));
+    assert!(listed.allows(ip("192.168.1.200")) && listed.allows(ip("10.0.0.9")));
+    assert!(!listed.allows(ip("10.0.0.10")) && !listed.allows(ip("::1")));
 }
 
 #[test]
@@ -264,6 +269,11 @@ async fn a_public_address_takes_the_listening_port_if_it_has_none() {
 }
 
 proptest! {
+    #[test]
+    fn no_text_makes_the_parser_panic(text in ".{0,60}") {
+        let _ = AddressPattern::parse(&text);
+    }
+
     #[test]
     fn a_pattern_means_the_same_after_it_was_shown(
         parts in prop::array::uniform4((any::<u8>(), any::<u8>())),

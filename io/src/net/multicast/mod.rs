@@ -16,16 +16,16 @@ use self::sockets::Sender;
 use super::bind::StartError;
 use super::config::MulticastConfig;
 use super::events::{NetEvent, Trouble};
-use super::filter::AddressFilter;
 use super::interfaces::{self, HostAddress, MulticastInterface};
 use super::shared::Shared;
+use crate::config::Patterns;
 
 /// Membership of the group on all chosen interfaces.
 pub(crate) struct Multicast {
     config: MulticastConfig,
     group: SocketAddrV4,
     bind: IpAddr,
-    filter: AddressFilter,
+    filter: Patterns,
     shared: Arc<Shared>,
     ports: Mutex<BTreeMap<MulticastInterface, Port>>,
 }
@@ -58,7 +58,7 @@ impl Multicast {
     pub(crate) fn start(
         config: MulticastConfig,
         bind: IpAddr,
-        filter: AddressFilter,
+        filter: Patterns,
         shared: Arc<Shared>,
     ) -> Result<Arc<Self>, StartError> {
         if !config.group.is_multicast() {

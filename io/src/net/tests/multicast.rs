@@ -8,7 +8,8 @@ use quorate_core::wire::DATAGRAM_BYTES_MAX;
 use socket2::SockRef;
 
 use super::{Peer, config};
-use crate::net::{AddressFilter, MulticastConfig, NetConfig, NetEvent};
+use crate::config::{AddressPattern, Patterns};
+use crate::net::{MulticastConfig, NetConfig, NetEvent};
 
 /// A group of its own for each test of each process: they run at the same time.
 fn group(test: u8) -> MulticastConfig {
@@ -81,7 +82,7 @@ async fn datagrams_above_the_bound_are_dropped_and_counted() {
 
 #[tokio::test]
 async fn only_trusted_addresses_are_heard() {
-    let trusted = AddressFilter::new(vec!["10.0.0.*".parse().unwrap()]);
+    let trusted = Patterns(vec![AddressPattern::parse("10.0.0.*").unwrap()]);
     let distrustful = MulticastConfig { trusted, ..group(4) };
     let (mut a, mut b) = (node(&distrustful, 1), node(&group(4), 2));
     stranger().send_to(b"hello", (distrustful.group, distrustful.port)).unwrap();
