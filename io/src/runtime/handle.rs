@@ -132,14 +132,19 @@ impl Handle {
         let _ = self.asks.send(Ask::Advertise(node, http, client)).await;
     }
 
+    /// Sends a request to the node and waits for the reply.
+    async fn request<T>(&self, ask: impl FnOnce(oneshot::Sender<T>) -> Ask) -> Result<T, Stopped> {
+        let (answer, answered) = oneshot::channel();
+        self.asks.send(ask(answer)).await.map_err(|_| Stopped)?;
+        answered.await.map_err(|_| Stopped)
+    }
+
     /// What the node knows at the moment.
     ///
     /// # Errors
     /// [`Stopped`] when it has ended.
     pub async fn status(&self) -> Result<Status, Stopped> {
-        let (answer, answered) = oneshot::channel();
-        self.asks.send(Ask::Status(answer)).await.map_err(|_| Stopped)?;
-        answered.await.map_err(|_| Stopped)
+        self.request(Ask::Status).await
     }
 
     /// Whether the node can serve `traffic`, in general or for one database.
@@ -151,9 +156,7 @@ impl Handle {
         traffic: ReadyFor,
         database: Option<String>,
     ) -> Result<Result<(), NotReady>, Stopped> {
-        let (answer, answered) = oneshot::channel();
-        self.asks.send(Ask::Readiness(traffic, database, answer)).await.map_err(|_| Stopped)?;
-        answered.await.map_err(|_| Stopped)
+        self.request(|answer| Ask::Readiness(traffic, database, answer)).await
     }
 
     /// What the node itself has measured.
@@ -161,9 +164,7 @@ impl Handle {
     /// # Errors
     /// [`Stopped`] when it has ended.
     pub async fn measures(&self) -> Result<Measures, Stopped> {
-        let (answer, answered) = oneshot::channel();
-        self.asks.send(Ask::Measures(answer)).await.map_err(|_| Stopped)?;
-        answered.await.map_err(|_| Stopped)
+        self.request(Ask::Measures).await
     }
 
     /// Has the node run a transaction, itself or through the node that can, and waits for what came
@@ -172,9 +173,7 @@ impl Handle {
     /// # Errors
     /// [`Stopped`] when it ended before it answered: a write may have been done.
     pub async fn sql(&self, request: SqlRequest) -> Result<SqlAnswer, Stopped> {
-        let (answer, answered) = oneshot::channel();
-        self.asks.send(Ask::Sql(Box::new(request), answer)).await.map_err(|_| Stopped)?;
-        answered.await.map_err(|_| Stopped)
+        self.request(|answer| Ask::Sql(Box::new(request), answer)).await
     }
 
     /// The node's own copy of a shard as it is now. Writes go on.
@@ -186,11 +185,8 @@ impl Handle {
         database: &str,
         shard: &str,
     ) -> Result<Result<Snapshot, NoSnapshot>, Stopped> {
-        let (answer, answered) = oneshot::channel();
         let (database, shard) = (database.to_owned(), shard.to_owned());
-        let ask = Ask::Snapshot { database, shard, answer };
-        self.asks.send(ask).await.map_err(|_| Stopped)?;
-        answered.await.map_err(|_| Stopped)
+        self.request(|answer| Ask::Snapshot { database, shard, answer }).await
     }
 
     /// A place for a file that is to become the content of a shard by [`SqlKind::Restore`]. The node need
@@ -205,11 +201,8 @@ impl Handle {
         database: &str,
         shard: &str,
     ) -> Result<Result<UploadFile, NoSnapshot>, Stopped> {
-        let (answer, answered) = oneshot::channel();
         let (database, shard) = (database.to_owned(), shard.to_owned());
-        let ask = Ask::Upload { database, shard, answer };
-        self.asks.send(ask).await.map_err(|_| Stopped)?;
-        answered.await.map_err(|_| Stopped)
+        self.request(|answer| Ask::Upload { database, shard, answer }).await
     }
 
     /// Has the node carry out `command` and waits for its answer. For [`Command::Stop`] see
@@ -218,9 +211,7 @@ impl Handle {
     /// # Errors
     /// [`Stopped`] when it ended before it answered.
     pub async fn command(&self, command: Command) -> Result<Reply, Stopped> {
-        let (answer, answered) = oneshot::channel();
-        self.asks.send(Ask::Command(Box::new(command), answer)).await.map_err(|_| Stopped)?;
-        answered.await.map_err(|_| Stopped)
+        self.request(|answer| Ask::Command(Box::new(command), answer)).await
     }
 
     /// What clients are told at the moment.
