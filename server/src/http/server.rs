@@ -23,7 +23,7 @@ use super::coming::{Coming, SILENT_MAX_WAIT};
 use super::front::{Front, routes};
 use super::heads::{Answering, Heads};
 use super::tls::accept;
-use super::unread::{UNREAD_MAX_WAIT, Unread};
+use super::unread::{UNREAD_MAX_WAIT, Unread, with_write_timeout};
 use crate::listening::Listening;
 
 /// How many connections are served at once; more wait in the system's queue.
@@ -178,7 +178,7 @@ async fn send_away(mut stream: TcpStream) {
 
 /// The connection as long as its client takes what it is sent.
 fn taken(stream: TcpStream) -> Unread<TcpStream> {
-    Unread::new(stream, UNREAD_MAX_WAIT)
+    with_write_timeout(stream, UNREAD_MAX_WAIT)
 }
 
 async fn http(
