@@ -3,11 +3,17 @@
 
 mod between;
 
-use std::fmt::Write;
+use std::fmt::{self, Debug};
 
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{
+    DescriptorEncoder, EncodeCounterValue, EncodeGaugeValue, NoLabelSet, prometheus_text,
+};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
 use quorate_core::State as Life;
 
 use super::{App, Served, refuse};
@@ -23,39 +29,91 @@ pub(super) async fn serve(State(app): State<App>) -> Response {
         Err(stopped) => return refuse(StatusCode::SERVICE_UNAVAILABLE, &stopped.to_string()),
     };
     let configuration = app.handle.configuration();
-    let text = of_node(&view, &app.served) + &between::servers(configuration.as_deref(), &measures);
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text).into_response()
+    let mut metrics = Metrics::new();
+    of_node(&mut metrics, &view, &app.served);
+    between::servers(&mut metrics, configuration.as_deref(), &measures);
+    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], metrics.encode()).into_response()
 }
 
-fn of_node(view: &StatusView, served: &Served) -> String {
-    let mut text = String::new();
-    let mut one = |name: &str, kind: &str, help: &str, value: u64| {
+/// Samples of one name: the labels of each, and its value.
+type Samples<V> = Vec<(Vec<(&'static str, String)>, V)>;
+
+/// The metrics of one scrape. Names that end in `_total` are counters; all others are gauges.
+struct Metrics(Registry);
+
+#[derive(Debug)]
+struct Family<V> {
+    name: String,
+    help: String,
+    samples: Samples<V>,
+}
+
+impl Metrics {
+    fn new() -> Self {
+        Self(Registry::with_prefix("quorate"))
+    }
+
+    /// Nothing, where there is no sample: what was not measured is not zero.
+    fn family<V>(&mut self, name: &str, help: &str, samples: Samples<V>)
+    where
+        Family<V>: Collector,
+    {
+        if !samples.is_empty() {
+            let family = Family { name: name.to_owned(), help: help.to_owned(), samples };
+            self.0.register_collector(Box::new(family));
+        }
+    }
+
+    fn encode(&self) -> String {
+        let mut text = String::new();
         // Writing to a String does not fail.
-        let _ = write!(text, "# HELP quorate_{name} {help}\n# TYPE quorate_{name} {kind}\n");
-        let _ = writeln!(text, "quorate_{name} {value}");
-    };
+        let _ = prometheus_text::encode(&mut text, &self.0);
+        text
+    }
+}
+
+impl<V: EncodeCounterValue + EncodeGaugeValue + Debug + Send + Sync + 'static> Collector
+    for Family<V>
+{
+    fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
+        let (name, kind) = match self.name.strip_suffix("_total") {
+            Some(name) => (name, MetricType::Counter),
+            None => (self.name.as_str(), MetricType::Gauge),
+        };
+        let mut encoder = encoder.encode_descriptor(name, &self.help, None, kind)?;
+        self.samples.iter().try_for_each(|(labels, value)| {
+            let mut sample = encoder.encode_family(labels)?;
+            match kind {
+                MetricType::Counter => sample.encode_counter::<NoLabelSet, V, u64>(value, None),
+                _ => sample.encode_gauge(value),
+            }
+        })
+    }
+}
+
+fn of_node(metrics: &mut Metrics, view: &StatusView, served: &Served) {
+    let mut one = |name, help, value: u64| metrics.family(name, help, vec![(vec![], value)]);
     let coordinates = view.coordinator.as_deref() == Some(view.node.as_str());
     let servers = u64::try_from(view.servers.len()).unwrap_or(u64::MAX);
-    one("member", "gauge", "1 while this node is a member.", (view.state == Life::Member).into());
-    one("coordinator", "gauge", "1 while this node coordinates.", coordinates.into());
-    one("quorum", "gauge", "1 while a quorum is there.", view.no_quorum.is_none().into());
-    one("servers", "gauge", "Servers of the configuration.", servers);
-    one("voters", "gauge", "Voters of the configuration log.", view.quorum.voters.into());
-    one("configuration_version", "gauge", "Version of the configuration.", view.version);
-    one("log_term", "gauge", "Term of the configuration log.", view.log.term);
-    one("log_last_index", "gauge", "Last index of the configuration log.", view.log.last);
-    one("log_commit_index", "gauge", "Commit index of the configuration log.", view.log.commit);
-    one("damaged", "gauge", "1 if part of the log is unreadable.", view.damaged.into());
+    one("member", "1 while this node is a member.", (view.state == Life::Member).into());
+    one("coordinator", "1 while this node coordinates.", coordinates.into());
+    one("quorum", "1 while a quorum is there.", view.no_quorum.is_none().into());
+    one("servers", "Servers of the configuration.", servers);
+    one("voters", "Voters of the configuration log.", view.quorum.voters.into());
+    one("configuration_version", "Version of the configuration.", view.version);
+    one("log_term", "Term of the configuration log.", view.log.term);
+    one("log_last_index", "Last index of the configuration log.", view.log.last);
+    one("log_commit_index", "Commit index of the configuration log.", view.log.commit);
+    one("damaged", "1 if part of the log is unreadable.", view.damaged.into());
     let c = view.counters;
-    one("datagrams_bad_total", "counter", "Malformed or foreign datagrams.", c.datagrams_bad);
+    one("datagrams_bad_total", "Malformed or foreign datagrams.", c.datagrams_bad);
     let other = c.datagrams_other_group;
-    one("datagrams_other_group_total", "counter", "Datagrams of other groups.", other);
-    one("packets_bad_total", "counter", "Malformed packets.", c.packets_bad);
-    one("messages_dropped_total", "counter", "Log messages out of place.", c.messages_dropped);
-    one("handshakes_refused_total", "counter", "Handshakes refused.", c.refused);
-    one("campaigns_total", "counter", "Elections started.", c.campaigns);
+    one("datagrams_other_group_total", "Datagrams of other groups.", other);
+    one("packets_bad_total", "Malformed packets.", c.packets_bad);
+    one("messages_dropped_total", "Log messages out of place.", c.messages_dropped);
+    one("handshakes_refused_total", "Handshakes refused.", c.refused);
+    one("campaigns_total", "Elections started.", c.campaigns);
     let (clients, requests) = served.counts();
-    one("clients", "gauge", "Connections of clients to the client port.", clients);
-    one("client_requests_total", "counter", "Requests over the client port.", requests);
-    text
+    one("clients", "Connections of clients to the client port.", clients);
+    one("client_requests_total", "Requests over the client port.", requests);
 }

@@ -1,54 +1,37 @@
 //! What this node has measured between itself and the other servers.
 
-use std::fmt::Write;
-
 use quorate_core::NodeId;
 use quorate_core::configuration::Configuration;
 use quorate_core::measures::{Measures, Traffic};
 use quorate_core::raft::Latency;
 use quorate_core::wire::PacketKind;
 
-/// Samples of one name: the labels of each, and its value.
-type Samples = Vec<(String, f64)>;
+use super::{Metrics, Samples};
 
-pub(super) fn servers(configuration: Option<&Configuration>, measures: &Measures) -> String {
-    let name = |node: NodeId| match configuration {
-        Some(configuration) => escaped(&configuration.name_of(node)),
-        None => node.short(),
-    };
-    let mut text = String::new();
-    owned(&mut text, measures);
-    replication(&mut text, measures, &name);
-    packets(&mut text, measures, &name);
-    links(&mut text, measures, &name);
-    text
+pub(super) fn servers(
+    metrics: &mut Metrics,
+    configuration: Option<&Configuration>,
+    measures: &Measures,
+) {
+    let name = |node: NodeId| configuration.map_or_else(|| node.short(), |c| c.name_of(node));
+    owned(metrics, measures);
+    replication(metrics, measures, &name);
+    packets(metrics, measures, &name);
+    links(metrics, measures, &name);
 }
 
-/// Nothing, where there is no sample: what was not measured is not zero.
-fn family(text: &mut String, name: &str, kind: &str, help: &str, samples: Samples) {
-    if samples.is_empty() {
-        return;
-    }
-    // Writing to a String does not fail.
-    let _ = write!(text, "# HELP quorate_{name} {help}\n# TYPE quorate_{name} {kind}\n");
-    for (labels, value) in samples {
-        let _ = writeln!(text, "quorate_{name}{labels} {value}");
-    }
-}
-
-fn owned(text: &mut String, measures: &Measures) {
-    let bare = |count| vec![(String::new(), as_float(u64::try_from(count).unwrap_or(u64::MAX)))];
+fn owned(metrics: &mut Metrics, measures: &Measures) {
     let owned = "Shards that this node owns.";
-    family(text, "shards_owned", "gauge", owned, bare(measures.owned.len()));
+    metrics.family("shards_owned", owned, vec![(vec![], measures.owned.len())]);
     let refused = measures.owned.iter().filter(|owned| owned.refuses.is_some()).count();
     let help = "Shards that this node owns and that refuse writes, or inserts, at the moment.";
-    family(text, "shards_refusing_writes", "gauge", help, bare(refused));
+    metrics.family("shards_refusing_writes", help, vec![(vec![], refused)]);
 }
 
-fn replication(text: &mut String, measures: &Measures, name: &dyn Fn(NodeId) -> String) {
+fn replication(metrics: &mut Metrics, measures: &Measures, name: &dyn Fn(NodeId) -> String) {
     let of_each = |value: fn(&Latency) -> Option<f64>| {
         let all = measures.followers.iter();
-        all.filter_map(|(node, of)| Some((label(&name(*node)), value(of)?))).collect::<Samples>()
+        all.filter_map(|(node, of)| Some((label(name(*node)), value(of)?))).collect::<Samples<_>>()
     };
     for (name, help, samples) in [
         (
@@ -66,17 +49,15 @@ fn replication(text: &mut String, measures: &Measures, name: &dyn Fn(NodeId) -> 
             "For how long the oldest entry on its way to the peer has not been acknowledged.",
             of_each(|of| Some(seconds(of.waiting_us))),
         ),
-        (
-            "replication_behind_entries",
-            "Entries of this node's shards that the peer has not acknowledged.",
-            of_each(|of| Some(as_float(of.behind))),
-        ),
     ] {
-        family(text, name, "gauge", help, samples);
+        metrics.family(name, help, samples);
     }
+    let help = "Entries of this node's shards that the peer has not acknowledged.";
+    let behind = measures.followers.iter().map(|(node, of)| (label(name(*node)), of.behind));
+    metrics.family("replication_behind_entries", help, behind.collect());
 }
 
-fn packets(text: &mut String, measures: &Measures, name: &dyn Fn(NodeId) -> String) {
+fn packets(metrics: &mut Metrics, measures: &Measures, name: &dyn Fn(NodeId) -> String) {
     for (direction, is_sent) in [("sent", true), ("received", false)] {
         for (unit, in_bytes) in [("messages", false), ("bytes", true)] {
             let mut samples = Samples::new();
@@ -84,53 +65,41 @@ fn packets(text: &mut String, measures: &Measures, name: &dyn Fn(NodeId) -> Stri
                 let tallies = if is_sent { &traffic.sent } else { &traffic.received };
                 let kinds = PacketKind::ALL.into_iter().zip(tallies);
                 for (kind, tally) in kinds.filter(|(_, tally)| tally.messages > 0) {
-                    let (peer, kind) = (name(*node), kind.name());
-                    let labels = format!("{{peer=\"{peer}\",kind=\"{kind}\"}}");
+                    let labels = vec![("peer", name(*node)), ("kind", kind.name().to_owned())];
                     let value = if in_bytes { tally.bytes } else { tally.messages };
-                    samples.push((labels, as_float(value)));
+                    samples.push((labels, value));
                 }
             }
             let metric = format!("peer_{direction}_{unit}_total");
             let help = format!("Packets {direction} over links between nodes, in {unit}.");
-            family(text, &metric, "counter", &help, samples);
+            metrics.family(&metric, &help, samples);
         }
     }
 }
 
-fn links(text: &mut String, measures: &Measures, name: &dyn Fn(NodeId) -> String) {
+fn links(metrics: &mut Metrics, measures: &Measures, name: &dyn Fn(NodeId) -> String) {
     let of_each = |value: fn(&Traffic) -> u64| {
         let all = measures.traffic.iter();
-        all.map(|(node, of)| (label(&name(*node)), as_float(value(of)))).collect::<Samples>()
+        all.map(|(node, of)| (label(name(*node)), value(of))).collect::<Samples<_>>()
     };
     let queued = "Packets that wait to be sent to the peer";
     let messages = of_each(|of| of.queued.messages);
-    family(text, "peer_queued_messages", "gauge", &format!("{queued}."), messages);
+    metrics.family("peer_queued_messages", &format!("{queued}."), messages);
     let bytes = of_each(|of| of.queued.bytes);
-    family(text, "peer_queued_bytes", "gauge", &format!("{queued}, in bytes."), bytes);
+    metrics.family("peer_queued_bytes", &format!("{queued}, in bytes."), bytes);
     let dropped = "Packets that were to be sent to the peer and went with their link.";
     let messages = of_each(|of| of.dropped.messages);
-    family(text, "peer_dropped_messages_total", "counter", dropped, messages);
+    metrics.family("peer_dropped_messages_total", dropped, messages);
     let help = "Links to the peer that were opened, by either side.";
-    family(text, "peer_links_total", "counter", help, of_each(|of| of.links));
+    metrics.family("peer_links_total", help, of_each(|of| of.links));
 }
 
-fn label(peer: &str) -> String {
-    format!("{{peer=\"{peer}\"}}")
+fn label(peer: String) -> Vec<(&'static str, String)> {
+    vec![("peer", peer)]
 }
 
 fn seconds(us: u64) -> f64 {
-    as_float(us) / 1e6
-}
-
-/// As Prometheus keeps all numbers; exact up to 2^53.
-#[expect(clippy::cast_precision_loss, reason = "the format knows no other numbers")]
-fn as_float(number: u64) -> f64 {
-    number as f64
-}
-
-/// The value of a label.
-fn escaped(text: &str) -> String {
-    text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+    us as f64 / 1e6
 }
 
 #[cfg(test)]
@@ -156,7 +125,10 @@ mod tests {
             followers: vec![(one, latency), (two, Latency::default())],
             traffic: vec![(one, traffic)],
         };
-        let text = servers(None, &measures);
+        let mut metrics = Metrics::new();
+        servers(&mut metrics, None, &measures);
+        metrics.family("escaped", "", vec![(label("a\"b\\c\nd".to_owned()), 1_u64)]);
+        let text = metrics.encode();
         for line in [
             "# TYPE quorate_replication_latency_average_seconds gauge",
             "quorate_replication_latency_average_seconds{peer=\"01000000\"} 0.0015",
@@ -172,6 +144,6 @@ mod tests {
         }
         let absent = "quorate_replication_latency_average_seconds{peer=\"02000000\"}";
         assert!(!text.contains(absent), "nothing was measured, which is not zero:\n{text}");
-        assert_eq!(escaped("a\"b\\c\nd"), "a\\\"b\\\\c\\nd");
+        assert!(text.contains(r#"{peer="a\"b\\c\nd"}"#), "{text}");
     }
 }
