@@ -14,9 +14,10 @@ use tempfile::NamedTempFile;
 
 use crate::cli::{Backup, Sync};
 use crate::client::{Client, Download};
+use crate::copy_status::CopyNews;
 use crate::databases::{named, pretty, print};
 use crate::exit::Failure;
-use crate::http::{CopyNews, DatabaseView, SyncBody, SyncNews};
+use crate::http::{DatabaseView, SyncBody, SyncNews};
 use crate::terminal::style;
 use crate::view::StatusView;
 

@@ -13,8 +13,7 @@ use quorate_core::wire::PacketKind;
 use quorate_core::{LogId, NodeId, Status, Term};
 use serde::{Deserialize, Serialize};
 
-use crate::http::{CopyNews, Progress, news};
-use crate::view::copy_status;
+use crate::copy_status::{CopyNews, Progress, copy_status, news};
 
 /// What was gathered, as far as it was asked for.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]

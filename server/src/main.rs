@@ -8,6 +8,7 @@ mod clients;
 mod commands;
 mod configure;
 mod copies;
+mod copy_status;
 mod databases;
 mod exit;
 mod gathered;

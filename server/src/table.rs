@@ -11,7 +11,7 @@ use quorate_core::State;
 use quorate_core::configuration::{Registration, Role};
 use quorate_core::node::{BootstrapBlocker, SeedSourceState};
 
-use crate::http::CopyNews;
+use crate::copy_status::CopyNews;
 use crate::view::{ServerHealth, ServerView, StatusView, Unserved};
 pub(crate) use parts::Screen;
 

@@ -14,8 +14,8 @@ use quorate_core::{Counters, LogId, NoQuorum, NodeId, Protocol, State, Status};
 use quorate_io::runtime::Layout;
 use serde::{Deserialize, Serialize};
 
+use crate::copy_status::{CopyNews, news};
 use crate::gathered::{Gathered, NO_COPY};
-use crate::http::{CopyNews, news};
 
 /// `/status`: all that a node knows of itself and the others.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -114,14 +114,6 @@ pub(crate) enum ServerHealth {
     Away,
     /// Not responding, and there is no quorum to record that.
     Unreachable,
-}
-
-/// The status to show for the copy on `node`, which the configuration has as `recorded`.
-pub(crate) fn copy_status(recorded: CopyStatus, node: NodeId, unreachable: &[NodeId]) -> String {
-    if recorded != CopyStatus::Offline && unreachable.contains(&node) {
-        return "UNREACHABLE".to_owned();
-    }
-    recorded.to_string()
 }
 
 /// One server.

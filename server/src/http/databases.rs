@@ -20,7 +20,7 @@ use super::body::Given;
 use super::preview::{self, Preview};
 use super::written::Written;
 use super::{App, barrier, refuse};
-use crate::view::copy_status;
+use crate::copy_status::copy_status;
 
 /// The body of `/admin/db` and of `/admin/db/preview`.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -85,7 +85,7 @@ use tokio::sync::Semaphore;
 
 pub(crate) use access::{Password, Peer, Who, client as client_let_in, rights as client_rights};
 pub(crate) use admin::{ChangeAnswer, ChangeRequest, MergeRequest, StopAnswer, ToDo};
-pub(crate) use copies::{CopyNews, Progress, SyncBody, SyncNews, news};
+pub(crate) use copies::{SyncBody, SyncNews};
 pub(crate) use databases::{DatabaseRequest, DatabaseView};
 pub(crate) use hrana::sets_foreign_keys;
 pub(crate) use preview::{Preview, WouldDo};

@@ -13,7 +13,7 @@ use super::board::Board;
 use super::nodes::Process;
 use crate::cli::Target;
 use crate::client::Client;
-use crate::http::CopyNews;
+use crate::copy_status::CopyNews;
 
 /// How often each node is asked how far its copy is, and how long it may take to answer.
 const LOOK_EVERY: Duration = Duration::from_millis(300);

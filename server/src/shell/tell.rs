@@ -9,8 +9,8 @@ use quorate_core::configuration::CopyStatus;
 
 use crate::cli::Target;
 use crate::client::Client;
+use crate::copy_status::CopyNews;
 use crate::databases::table;
-use crate::http::CopyNews;
 
 fn owner(layout: &Layout, shard: &LayoutShard) -> String {
     shard.owner.map_or_else(|| "nobody".to_owned(), |owner| layout.name_of(owner))

@@ -3,8 +3,8 @@ use std::net::SocketAddr;
 use quorate_core::NoQuorum;
 
 use super::*;
+use crate::copy_status::Progress;
 use crate::gathered::Gathered;
-use crate::http::Progress;
 use crate::view::{CountersView, ExpectView, LogView, QuorumView};
 
 const PIPE: Screen = Screen { width: None, colors: false };
