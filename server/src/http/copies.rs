@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::admin::answer;
 use super::body::GivenOrDefault;
+use super::databases::in_no_cluster;
 use super::sql::OfShard;
 use super::{App, refuse};
 use crate::copy_status::{CopyNews, news};
@@ -51,21 +52,20 @@ pub(crate) struct SyncNews {
     pub(crate) start: SyncStart,
 }
 
-pub(super) async fn list(State(app): State<App>, Path(database): Path<String>) -> Response {
-    let Ok(status) = app.handle.status().await else {
-        return refuse(StatusCode::SERVICE_UNAVAILABLE, "the node has stopped");
-    };
-    let Some(configuration) = status.configuration.as_deref() else {
-        return refuse(StatusCode::SERVICE_UNAVAILABLE, "this node is in no cluster yet");
-    };
+pub(super) async fn list(
+    State(app): State<App>,
+    Path(database): Path<String>,
+) -> Result<Response, Response> {
+    let status = app.status().await?;
+    let configuration = status.configuration.as_deref().ok_or_else(in_no_cluster)?;
     if !configuration.databases.contains_key(&database) {
         let message = format!("there is no database '{database}'; `quorate db list` lists them");
-        return refuse(StatusCode::NOT_FOUND, &message);
+        return Err(refuse(StatusCode::NOT_FOUND, &message));
     }
     let mut all = news(configuration, &status.copies, &status.unreachable);
     all.retain(|copy| copy.database == database);
     add_own(&mut all, configuration, &status);
-    Json(all).into_response()
+    Ok(Json(all).into_response())
 }
 
 /// What only the node itself knows of its copies.

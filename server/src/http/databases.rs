@@ -115,30 +115,25 @@ pub(crate) struct ShardView {
     pub(crate) awaited: Vec<String>,
 }
 
-pub(super) async fn list(State(app): State<App>) -> Response {
-    let status = match app.status().await {
-        Ok(status) => status,
-        Err(response) => return response,
-    };
-    match &status.configuration {
-        Some(configuration) => Json(views(configuration, &status.unreachable)).into_response(),
-        None => in_no_cluster(),
-    }
+pub(super) async fn list(State(app): State<App>) -> Result<Response, Response> {
+    let status = app.status().await?;
+    let configuration = status.configuration.ok_or_else(in_no_cluster)?;
+    Ok(Json(views(&configuration, &status.unreachable)).into_response())
 }
 
-pub(super) async fn show(State(app): State<App>, Path(name): Path<String>) -> Response {
-    let status = match app.status().await {
-        Ok(status) => status,
-        Err(response) => return response,
-    };
-    let Some(configuration) = status.configuration else { return in_no_cluster() };
+pub(super) async fn show(
+    State(app): State<App>,
+    Path(name): Path<String>,
+) -> Result<Response, Response> {
+    let status = app.status().await?;
+    let configuration = status.configuration.ok_or_else(in_no_cluster)?;
     let view =
         views(&configuration, &status.unreachable).into_iter().find(|view| view.name == name);
     let (Some(mut view), Some(held)) = (view, configuration.databases.get(&name)) else {
-        return refuse(StatusCode::NOT_FOUND, &unknown(&name).to_string());
+        return Err(refuse(StatusCode::NOT_FOUND, &unknown(&name).to_string()));
     };
     view.config = Some(Written::of(&DatabaseRules::of(held), configuration.version.0));
-    Json(view).into_response()
+    Ok(Json(view).into_response())
 }
 
 pub(super) fn in_no_cluster() -> Response {

@@ -15,24 +15,21 @@ use prometheus_client::encoding::{
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use quorate_core::State as Life;
+use quorate_io::runtime::Stopped;
 
 use super::{App, Served, refuse};
 use crate::view::StatusView;
 
-pub(super) async fn serve(State(app): State<App>) -> Response {
-    let view = match app.view().await {
-        Ok(view) => view,
-        Err(response) => return response,
-    };
-    let measures = match app.handle.measures().await {
-        Ok(measures) => measures,
-        Err(stopped) => return refuse(StatusCode::SERVICE_UNAVAILABLE, &stopped.to_string()),
-    };
+pub(super) async fn serve(State(app): State<App>) -> Result<Response, Response> {
+    let view = app.view().await?;
+    let unavailable =
+        |stopped: Stopped| refuse(StatusCode::SERVICE_UNAVAILABLE, &stopped.to_string());
+    let measures = app.handle.measures().await.map_err(unavailable)?;
     let configuration = app.handle.configuration();
     let mut metrics = Metrics::new();
     of_node(&mut metrics, &view, &app.served);
     between::servers(&mut metrics, configuration.as_deref(), &measures);
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], metrics.encode()).into_response()
+    Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], metrics.encode()).into_response())
 }
 
 /// Samples of one name: the labels of each, and its value.

@@ -299,13 +299,8 @@ async fn nowhere() -> Response {
 
 async fn layout(State(app): State<App>) -> Response {
     let layout = app.handle.layout();
-    match &layout.configuration {
-        Some(configuration) => {
-            let view = LayoutView::of(configuration, &layout);
-            Json(view).into_response()
-        }
-        None => refuse(StatusCode::SERVICE_UNAVAILABLE, "this node is in no cluster yet"),
-    }
+    let Some(configuration) = &layout.configuration else { return databases::in_no_cluster() };
+    Json(LayoutView::of(configuration, &layout)).into_response()
 }
 
 async fn healthz(State(app): State<App>) -> Response {

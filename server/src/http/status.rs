@@ -48,10 +48,7 @@ pub(super) async fn serve(
     };
     let database = asked.db.map(|name| Some(name).filter(|name| !name.is_empty()));
     let parts = Parts { shards: database, latency: asked.latency, messages: asked.messages };
-    match view(&app, &parts).await {
-        Ok(view) => Json(view).into_response(),
-        Err(response) => response,
-    }
+    view(&app, &parts).await.map(Json).into_response()
 }
 
 async fn view(app: &App, parts: &Parts) -> Result<StatusView, Response> {
