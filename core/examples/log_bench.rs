@@ -1,12 +1,13 @@
-//! What one entry costs in the log alone: three replicas in one thread, disks and network that take no
-//! time.
+//! Measures the CPU cost of one Raft log entry: three nodes in one thread, with zero-latency disks
+//! and network.
 //!
 //! ```text
 //! cargo build --release -p quorate-core --example log_bench
 //! valgrind --tool=callgrind target/release/examples/log_bench 20000
 //! ```
 //!
-//! It counts no time, for core has no clock: instructions do not differ from run to run.
+//! The core crate has no clock, so this is measured in instructions, which are the same in every
+//! run.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,11 +18,11 @@ use quorate_core::{ConfigVersion, HardState, Index, LogId, NodeId, RecoveredLog,
 use rand_chacha::ChaCha8Rng;
 use rand_core::SeedableRng as _;
 
-/// Entries that are proposed, unless the command line says otherwise.
+/// Number of entries to propose, unless given on the command line.
 const ENTRIES: u64 = 200_000;
-/// What is in one.
+/// Payload size of each entry.
 const ENTRY_BYTES: usize = 100;
-/// The time of the replicas that passes between two entries.
+/// Simulated time between two proposals.
 const STEP: Duration = Duration::from_micros(100);
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -48,7 +49,7 @@ fn replica(node: NodeId) -> Raft {
     Raft::new(settings, recovered, ChaCha8Rng::from_seed(seed), Time::ZERO)
 }
 
-/// Lets everything happen that follows at `now`.
+/// Persists batches and delivers messages at `now` until no node has anything left to send.
 fn settle(replicas: &mut [Raft; 3], now: Time) {
     loop {
         let mut quiet = true;
@@ -79,16 +80,16 @@ fn main() {
     let mut now = Time::ZERO + Duration::from_secs(1);
     replicas[0].tick(now);
     settle(&mut replicas, now);
-    assert!(replicas[0].is_settled_leader(), "nobody else campaigns");
+    assert!(replicas[0].is_settled_leader(), "node 1 must win the uncontested election");
     let data = Bytes::from(vec![7; ENTRY_BYTES]);
     for _ in 0..entries {
         now = now + STEP;
         for replica in replicas.iter_mut().filter(|replica| now >= replica.next_timeout()) {
             replica.tick(now);
         }
-        assert!(replicas[0].propose(data.clone()).is_ok(), "the leader takes it");
+        assert!(replicas[0].propose(data.clone()).is_ok(), "the leader must accept the proposal");
         settle(&mut replicas, now);
     }
-    assert!(replicas[0].commit().0 >= entries, "all is committed");
-    println!("{entries} entries are committed on three replicas");
+    assert!(replicas[0].commit().0 >= entries, "all entries must be committed");
+    println!("committed {entries} entries on three nodes");
 }

@@ -1,17 +1,18 @@
-//! What a shard asks of the database engine that holds its copy.
+//! The interface between a shard and the database engine that stores its copy.
 //!
-//! The engine is dumb: it runs, captures, rolls back, applies and commits when it is told, and it may
-//! fail every call. Who may run what, and when something counts as done, is decided by the shard.
+//! The engine makes no decisions. It executes, captures changes, rolls back, applies and commits on
+//! request, and any call may fail. The shard decides which node may run a transaction and when it
+//! counts as committed.
 //!
-//! One copy is written by one caller, in this order: [`Engine::execute`] leaves a transaction open
-//! and names its effects; they go through the shard's log; [`Engine::commit`] makes them the copy's
-//! content, with the entry's position in the same transaction. [`Engine::rollback`] forgets them
-//! instead. A copy that did not execute an entry gets it by [`Engine::apply`]. The two ways end in
-//! the same content.
+//! Each copy has a single writer. On the owner, [`Engine::execute`] leaves a transaction open and
+//! returns its *effects*, which are replicated through the shard's log. [`Engine::commit`] then
+//! commits them atomically with the entry's position, or [`Engine::rollback`] discards them. The
+//! other copies receive the effects through [`Engine::apply`]. Both paths produce identical
+//! content.
 //!
-//! An *interactive* transaction is executed in several calls, because what it does next depends on what
-//! it found: [`Engine::begin`], any number of [`Engine::step`], and [`Engine::finish`], which leaves
-//! what [`Engine::execute`] leaves.
+//! An *interactive* transaction spans several calls, so that later statements can depend on earlier
+//! results: [`Engine::begin`], any number of [`Engine::step`], and [`Engine::finish`], which ends
+//! in the same state as [`Engine::execute`].
 
 #[cfg(any(test, feature = "memory-engine"))]
 pub mod conformance;
@@ -27,25 +28,25 @@ use crate::ids::{Index, Term};
 
 pub use connection::ConnectionState;
 
-/// A place in a shard's log. What a copy has applied is known by it, and by it alone.
+/// A position in a shard's log. It alone identifies how much of the log a copy has applied.
 #[derive(
     Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize,
 )]
 pub struct Position {
-    /// The index of the entry: the copy's LSN.
+    /// The entry's index, which serves as the copy's LSN.
     pub index: Index,
-    /// Its term. Two logs that agree in index and term agree in all before.
+    /// The entry's term. Two logs that have the same term at an index are identical up to it.
     pub term: Term,
 }
 
-/// A value of a parameter or of a column.
+/// A SQL parameter or column value.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Value {
     /// NULL.
     Null,
     /// INTEGER.
     Integer(i64),
-    /// REAL. Never a NaN: SQLite has none, and stores NULL for it.
+    /// REAL. Never NaN, which SQLite stores as NULL.
     Real(f64),
     /// TEXT.
     Text(String),
@@ -56,11 +57,11 @@ pub enum Value {
 /// One SQL statement with its parameters.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Statement {
-    /// One statement; a second one after it is an error.
+    /// The text of a single statement. Several statements are an error.
     pub sql: String,
-    /// Values for `?` and `?NNN`, the first for `?1`.
+    /// Positional parameters (`?` and `?NNN`), starting at `?1`.
     pub args: Vec<Value>,
-    /// Values for `:name`, `@name` and `$name`; the name may be given with or without that sign.
+    /// Named parameters (`:name`, `@name` and `$name`). The prefix is optional.
     pub named: Vec<(String, Value)>,
 }
 
@@ -71,13 +72,13 @@ impl Statement {
         Self { sql: sql.into(), ..Self::default() }
     }
 
-    /// A statement with values for its `?`.
+    /// A statement with positional parameters.
     #[must_use]
     pub fn with(sql: impl Into<String>, args: impl Into<Vec<Value>>) -> Self {
         Self { sql: sql.into(), args: args.into(), named: Vec::new() }
     }
 
-    /// The first word of a statement, comments and space passed over.
+    /// Returns the first keyword of `sql`, skipping comments and whitespace.
     #[must_use]
     pub fn first_word(sql: &str) -> &str {
         let mut rest = sql;
@@ -96,16 +97,16 @@ impl Statement {
     }
 }
 
-/// Statements that are done together or not at all.
+/// Statements that run atomically.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Transaction {
-    /// In order. The first that fails undoes those before it.
+    /// The statements, in order. A failure rolls back the earlier ones.
     pub statements: Vec<Statement>,
 }
 
 impl Transaction {
-    /// Whether it is one statement that may go through whole tables, and that nobody can split: it changes
-    /// the schema, or makes indexes or statistics anew.
+    /// Whether this is a single statement that may scan whole tables and that the application
+    /// cannot split into smaller ones: a schema change, `REINDEX` or `ANALYZE`.
     #[must_use]
     pub fn is_indivisible(&self) -> bool {
         let ([statement], _) = ConnectionState::split(&self.statements) else { return false };
@@ -113,7 +114,7 @@ impl Transaction {
         INDIVISIBLE.iter().any(|known| word.eq_ignore_ascii_case(known))
     }
 
-    /// About how much memory it takes.
+    /// Approximate memory size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let value = |value: &Value| {
@@ -133,22 +134,22 @@ impl Transaction {
     }
 }
 
-/// What the statements begin with that nobody can split.
+/// The leading keywords of statements that cannot be split.
 const INDIVISIBLE: [&str; 5] = ["alter", "analyze", "create", "drop", "reindex"];
 
-/// A column of a result.
+/// A result column.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Column {
-    /// Its name.
+    /// Column name.
     pub name: String,
-    /// The declared type, for a column of a table that has one.
+    /// The declared type, if this is a table column that has one.
     pub decltype: Option<String>,
 }
 
-/// What one statement returned.
+/// The result of one statement.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Rows {
-    /// The columns; none for a statement that returns nothing.
+    /// The columns; empty if the statement returns no data.
     pub columns: Vec<Column>,
     /// The rows.
     pub rows: Vec<Vec<Value>>,
@@ -158,79 +159,80 @@ pub struct Rows {
     pub last_insert_rowid: Option<i64>,
 }
 
-/// What kind of failure a statement met.
+/// The category of a [`SqlError`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SqlErrorKind {
-    /// It does not parse, names what is not there, or has wrong parameters.
+    /// A syntax error, an unknown object or wrong parameters.
     Statement,
-    /// A constraint is violated, a deferred foreign key at the end of the transaction included.
+    /// A constraint violation, including a deferred foreign key at commit.
     Constraint,
-    /// A value does not fit a STRICT column, or a key.
+    /// A value has the wrong type for a STRICT column or a key.
     Type,
-    /// It cannot be replicated (`VACUUM`, `ATTACH`, a file-changing PRAGMA), or touches tables that are
-    /// Quorate's own.
+    /// The statement cannot be replicated (`VACUUM`, `ATTACH`, a PRAGMA that changes the file), or
+    /// accesses Quorate's internal tables.
     Unsupported,
-    /// Its effects are larger than an entry may be, or a value or a result than allowed.
+    /// The effects exceed the size limit of a log entry, or a value or result exceeds its limit.
     TooLarge,
-    /// It ran longer than it may.
+    /// The time limit was exceeded.
     Timeout,
-    /// It needs more memory than it may.
+    /// The memory limit was exceeded.
     Memory,
-    /// It writes where only reading is allowed.
+    /// A write in a read-only request.
     ReadOnly,
-    /// The engine failed while it ran (disk full, I/O error): the copy may need to be reopened.
+    /// The engine failed (disk full, I/O error). The copy may need to be reopened.
     Engine,
-    /// It inserts, which only the shard's owner may: see [`Rights::Caretaker`].
+    /// An insert while the static owner is unavailable: see [`Rights::Caretaker`].
     OwnerOnly,
 }
 
-/// Why a transaction has failed. Nothing of it is left.
+/// Why a transaction failed. It has been rolled back.
 #[derive(Clone, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 #[error("{message}")]
 pub struct SqlError {
-    /// What kind of failure.
+    /// The category.
     pub kind: SqlErrorKind,
-    /// The extended result code of SQLite; 0 where it was not SQLite that refused.
+    /// SQLite's extended result code; 0 if the error did not come from SQLite.
     pub code: i32,
-    /// What is wrong, naming the thing.
+    /// A description that names the object involved.
     pub message: String,
-    /// Which statement, the first being 0; the number of statements if the end of the transaction
-    /// failed.
+    /// Zero-based index of the failed statement, or the number of statements if the commit failed.
     pub statement: usize,
 }
 
-/// What became of a transaction: the result of each statement, or why there is none.
+/// The result of each statement of a transaction, or the error that rolled it back.
 pub type Outcome = Result<Vec<Rows>, SqlError>;
 
-/// On whose behalf transactions run.
+/// The kinds of write that the shard's current leader may execute.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Rights {
-    /// The owner's: all that can be replicated.
+    /// Any statement that can be replicated.
     #[default]
     Owner,
-    /// A caretaker's, while the static owner is away: no statement that adds rows by itself, be it
-    /// `INSERT`, `REPLACE`, one with `ON CONFLICT`, or `CREATE TABLE … AS SELECT`. What triggers insert
-    /// because of an update or a deletion belongs to that, and is done.
+    /// The rights of a *caretaker*, which leads the shard while its static owner is unavailable.
+    /// Statements that add rows directly are rejected: `INSERT`, `REPLACE`, upserts and `CREATE
+    /// TABLE … AS SELECT`. Inserts made by the triggers of an update or delete are allowed.
     Caretaker,
 }
 
-/// How much a transaction may take, and what it may do.
+/// Resource limits and permissions for executing transactions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SqlLimits {
-    /// What it may do.
+    /// The kinds of write that are allowed.
     pub rights: Rights,
-    /// Time of one transaction, in milliseconds; of an interactive one from its begin to its end.
+    /// Time limit of one transaction, in milliseconds. For an interactive transaction it runs from
+    /// begin to finish.
     pub time_ms: u64,
-    /// After so many milliseconds [`Engine::execute`] begins no further transaction, and leaves the rest
-    /// for the next call.
+    /// After this many milliseconds, [`Engine::execute`] starts no further transaction and leaves
+    /// the rest of the batch for the next call.
     pub batch_ms: u64,
-    /// Memory that the engine may use for all of its connection's work, in bytes.
+    /// Memory limit of the engine's connection, in bytes.
     pub memory_bytes: u64,
-    /// Rows and values of all results of one transaction, in bytes; of an interactive one those of each
-    /// call of [`Engine::step`], whose answer travels alone.
+    /// Size limit of all results of one transaction, in bytes. For an interactive transaction it
+    /// applies to each [`Engine::step`], because each has its own response.
     pub result_bytes: usize,
-    /// Effects of one call of [`Engine::execute`], in bytes. A transaction that does not fit behind
-    /// those before it is left for the next call; one that does not fit alone is `TooLarge`.
+    /// Size limit of the effects of one [`Engine::execute`] call, in bytes. A transaction that
+    /// would overflow the batch is left for the next call; one that exceeds the limit by itself
+    /// fails with `TooLarge`.
     pub effect_bytes: usize,
 }
 
@@ -241,96 +243,97 @@ impl Default for SqlLimits {
             time_ms: 10_000,
             batch_ms: 10_000,
             memory_bytes: 256 * 1024 * 1024,
-            // A result travels in one packet, which is twice as long at most.
+            // A result must fit in one packet, whose limit is twice this size.
             result_bytes: 4 * 1024 * 1024,
             effect_bytes: 3 * 1024 * 1024,
         }
     }
 }
 
-/// What [`Engine::execute`] did.
+/// The result of [`Engine::execute`].
 #[derive(Clone, PartialEq, Debug)]
 pub struct Executed {
-    /// What became of each transaction that was run, in order, at most all that were given. Those that
-    /// failed left nothing behind. None only if something had to be done before the first could run: then
-    /// `effects` hold that, and the transactions are to be given again.
+    /// The outcomes of a prefix of the batch, in order. Failed transactions were rolled back. Empty
+    /// only if the engine had to do preparatory work first: `effects` then holds that work, and the
+    /// batch must be resubmitted.
     pub outcomes: Vec<Outcome>,
-    /// What the others changed, for [`Engine::apply`]; empty if nothing was written. Then nothing is
-    /// left open, and there is nothing to commit.
+    /// The changes of the successful transactions, for [`Engine::apply`]. If empty, nothing was
+    /// written and no transaction is left open.
     pub effects: Bytes,
 }
 
-/// What [`Engine::step`] did.
+/// The result of [`Engine::step`].
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Stepped {
-    /// The results of the statements that ran, in order.
+    /// The results of the statements that succeeded, in order.
     pub rows: Vec<Rows>,
-    /// Why the one after those failed. Nothing of it is left, and those behind it were not run.
+    /// The error of the next statement, which was rolled back. Later statements did not run.
     pub error: Option<SqlError>,
-    /// Its failure has undone the whole transaction (`ON CONFLICT ROLLBACK`, an interrupt, a full disk):
-    /// nothing is open any more.
+    /// Whether the error rolled back the whole transaction (`ON CONFLICT ROLLBACK`, an interrupt, a
+    /// full disk).
     pub lost: bool,
 }
 
 /// The effects of one committed entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Effect {
-    /// Where in the log.
+    /// The entry's position.
     pub at: Position,
-    /// What [`Engine::execute`] named on the copy that ran it; empty for an entry that changes no
-    /// content.
+    /// The effects that [`Engine::execute`] returned on the owner; empty if the entry changes no
+    /// data.
     pub effects: Bytes,
 }
 
-/// Something that belongs to the content and that no statement sees: what the shard remembers with it.
+/// A key-value record that the shard commits atomically with the data. Not visible to SQL.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Note {
-    /// Which.
+    /// The key.
     pub key: u64,
-    /// What; empty: there is none any more.
+    /// The value. An empty value deletes the record.
     pub value: Bytes,
 }
 
-/// Why an engine cannot go on. What was open is undone; the copy must be reopened.
+/// An engine failure. Any open transaction has been rolled back, and the copy must be reopened.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum Fault {
     /// The disk is full.
-    #[error("no space is left for the database: {0}")]
+    #[error("no disk space left for the database: {0}")]
     Full(String),
     /// Reading or writing failed.
-    #[error("the database cannot be read or written: {0}")]
+    #[error("database I/O error: {0}")]
     Io(String),
-    /// The copy that should be there is not. Never made anew: what it held would be lost in silence.
-    #[error("the database file is not there: {0}")]
+    /// The copy's file is missing. It is never recreated empty, which would silently lose its data.
+    #[error("the database file is missing: {0}")]
     Missing(String),
-    /// The file is not a database, or is damaged.
-    #[error("the database file is damaged: {0}")]
+    /// The file is corrupt or is not a database.
+    #[error("the database file is corrupt: {0}")]
     Corrupt(String),
-    /// Effects do not fit the content: this copy differs from the one that ran them.
-    #[error("the effects of entry {} do not fit this copy: {reason}", .at.index)]
+    /// An entry's effects conflict with the data: this copy has diverged from the one that executed
+    /// them.
+    #[error("the effects of entry {} conflict with this copy: {reason}", .at.index)]
     Conflict {
-        /// Which entry.
+        /// The entry's position.
         at: Position,
-        /// What did not fit.
+        /// A description of the conflict.
         reason: String,
     },
-    /// The copy is not one of this shard.
-    #[error("the database file is a copy of another shard: {0}")]
+    /// The file belongs to a different shard.
+    #[error("the database file belongs to a different shard: {0}")]
     Foreign(String),
-    /// The effects cannot be read, or were made by a later version.
+    /// The effects cannot be decoded, or were written by a later version.
     #[error("the effects of entry {} cannot be read: {reason}", .at.index)]
     Unreadable {
-        /// Which entry.
+        /// The entry's position.
         at: Position,
-        /// Why.
+        /// The decoding error.
         reason: String,
     },
-    /// A call that does not fit what is open: a bug of the caller.
-    #[error("the engine was asked for {call} while {state}")]
+    /// The call is invalid in the current transaction state, which is a bug in the caller.
+    #[error("internal error: engine call {call} is not allowed while {state}")]
     Misuse {
-        /// What was asked for.
+        /// The name of the call.
         call: &'static str,
-        /// What was open.
+        /// The engine's state.
         state: &'static str,
     },
 }
@@ -343,13 +346,13 @@ impl Fault {
     }
 }
 
-/// The hash of everything in a copy that a statement could see: schema, rows, rowids, sequences.
-/// Equal on any two copies at one position, whichever executed and whichever applied.
+/// A hash of everything in a copy that SQL can observe: schema, rows, rowids and sequences. It is
+/// equal on all copies at the same position, whether they executed or applied the entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ContentHash {
-    /// The position that the content stands at.
+    /// The position of the hashed content.
     pub at: Position,
-    /// BLAKE3 of the content in a fixed order.
+    /// BLAKE3 hash of the content in canonical order.
     pub hash: [u8; 32],
 }
 
@@ -365,84 +368,91 @@ pub enum HashScope {
 
 /// The writer of one copy.
 pub trait Engine {
-    /// The last entry whose effects are committed in the copy; zero for a new one.
+    /// The position of the last entry committed in the copy; zero for a new copy.
     fn position(&self) -> Position;
 
-    /// The notes that are committed in the copy, by key; none of them is empty.
+    /// Returns the committed metadata records, sorted by key. None has an empty value.
     ///
     /// # Errors
-    /// A [`Fault`].
+    /// A [`Fault`] if the engine fails.
     fn notes(&mut self) -> Result<Vec<Note>, Fault>;
 
-    /// Runs transactions one after the other, each seeing those before it, in one transaction of the
-    /// engine that stays open if anything was written. A failing one is undone alone; if it undoes
-    /// the others with it (`ON CONFLICT ROLLBACK`), they are run again without it.
+    /// Runs a batch of transactions in order, inside one engine transaction that stays open if
+    /// anything was written. Each sees the changes of the earlier ones. A failed transaction is
+    /// rolled back alone; if it takes the others with it (`ON CONFLICT ROLLBACK`), they are rerun
+    /// without it.
     ///
     /// # Errors
-    /// A [`Fault`]; [`Fault::Misuse`] if something is open.
+    /// [`Fault::Misuse`] if a transaction is open, or another [`Fault`] if the engine fails.
     fn execute(&mut self, batch: &[Transaction], limits: &SqlLimits) -> Result<Executed, Fault>;
 
-    /// Opens an interactive transaction. The limits are for the whole of it.
+    /// Begins an interactive transaction. `limits` apply to the transaction as a whole.
     ///
     /// # Errors
-    /// A [`Fault`]; [`Fault::Misuse`] if something is open.
+    /// [`Fault::Misuse`] if a transaction is open, or another [`Fault`] if the engine fails.
     fn begin(&mut self, limits: &SqlLimits) -> Result<(), Fault>;
 
-    /// Runs statements in the interactive transaction, each seeing those before it, up to the first
-    /// that fails. That one alone is undone, unless the answer says that all is.
+    /// Runs statements in the interactive transaction, stopping at the first failure. Only the
+    /// failed statement is rolled back, unless [`Stepped::lost`] is set.
     ///
     /// # Errors
-    /// A [`Fault`]; [`Fault::Misuse`] if no interactive transaction is open.
+    /// [`Fault::Misuse`] if no interactive transaction is open, or another [`Fault`] if the engine
+    /// fails.
     fn step(&mut self, statements: &Transaction) -> Result<Stepped, Fault>;
 
-    /// Ends the interactive transaction: as if it had been the only one given to
-    /// [`Engine::execute`], with the statements that did not fail, less their results. If its end fails,
-    /// nothing of it is left.
+    /// Ends the interactive transaction. The result is as if its successful statements had been
+    /// passed to [`Engine::execute`] as one transaction, but without their rows. If the final
+    /// checks fail, the whole transaction is rolled back.
     ///
     /// # Errors
-    /// A [`Fault`]; [`Fault::Misuse`] if no interactive transaction is open.
+    /// [`Fault::Misuse`] if no interactive transaction is open, or another [`Fault`] if the engine
+    /// fails.
     fn finish(&mut self) -> Result<Executed, Fault>;
 
-    /// Commits what [`Engine::execute`] left open, as the entry at `at`, and these notes with it.
+    /// Commits the transaction that [`Engine::execute`] left open as the entry at `at`, together
+    /// with the metadata records.
     ///
     /// # Errors
-    /// A [`Fault`]: the entry is to be applied again after reopening, unless the position shows that
-    /// it was committed. [`Fault::Misuse`] if nothing is open or `at` is not behind the position.
+    /// [`Fault::Misuse`] if no transaction is open or `at` is not after the current position. After
+    /// any other [`Fault`], reopen the copy and apply the entry again, unless the position shows
+    /// that it was committed.
     fn commit(&mut self, at: Position, notes: &[Note]) -> Result<(), Fault>;
 
-    /// Forgets what is open, an interactive transaction too. Nothing open: nothing to do.
+    /// Rolls back the open transaction, interactive or not. Does nothing if none is open.
     ///
     /// # Errors
-    /// A [`Fault`].
+    /// A [`Fault`] if the engine fails.
     fn rollback(&mut self) -> Result<(), Fault>;
 
-    /// Applies the effects of committed entries that another copy executed, and the notes as they are
-    /// after the last of them, all in one transaction of the engine. Entries at or before the position
-    /// are passed over, and if all are, so are the notes.
+    /// Atomically applies the effects of committed entries that another copy executed, and the
+    /// metadata records as of the last entry. Entries at or before the current position are
+    /// skipped. If all are skipped, so is the metadata.
     ///
     /// # Errors
-    /// A [`Fault`]: none of them is applied. [`Fault::Misuse`] if something is open.
+    /// [`Fault::Misuse`] if a transaction is open, or another [`Fault`] if applying fails. No entry
+    /// is applied in either case.
     fn apply(&mut self, entries: &[Effect], notes: &[Note]) -> Result<(), Fault>;
 
-    /// Makes durable what is committed, and says up to where.
+    /// Makes all commits durable and returns the durable position.
     ///
     /// # Errors
-    /// A [`Fault`].
+    /// A [`Fault`] if the engine fails.
     fn sync(&mut self) -> Result<Position, Fault>;
 
-    /// The hash of the content. Something open: of what was committed before it.
+    /// Hashes the committed content, ignoring any open transaction.
     ///
     /// # Errors
-    /// A [`Fault`].
+    /// A [`Fault`] if the engine fails.
     fn content_hash(&mut self) -> Result<ContentHash, Fault>;
 }
 
-/// A reader of one copy. Several may read while the writer writes; none sees what is not committed.
+/// A reader of one copy. Readers run concurrently with the writer and see only committed data.
 pub trait Reader {
-    /// Runs a transaction that only reads, on one state of the copy; says which.
+    /// Runs a read-only transaction on a consistent snapshot, and returns that snapshot's position
+    /// with the outcome. A statement that writes fails with [`SqlErrorKind::ReadOnly`].
     ///
     /// # Errors
-    /// A [`Fault`]. A statement that writes fails with [`SqlErrorKind::ReadOnly`].
+    /// A [`Fault`] if the engine fails.
     fn query(
         &mut self,
         transaction: &Transaction,

@@ -1,126 +1,127 @@
-//! Deliberate faults, to prove that the simulator can find them.
+//! Deliberate bugs (*mutants*) that verify that the simulator and the model checker can detect
+//! them.
 //!
-//! They exist only in a build with `--cfg quorate_faults`; in any other, [`active`] is the constant
-//! `false` and nothing of them is left in the binary.
+//! They can be enabled only in a build with `--cfg quorate_faults`. In any other build [`active`]
+//! is the constant `false`, and the code is compiled out.
 
-/// A deliberate fault.
+/// A deliberate bug that can be enabled for mutation testing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Fault {
-    /// Messages leave before what they claim is durable.
+    /// Messages are sent before the state that they report is durable.
     SendBeforePersist = 1,
-    /// A leader commits an entry of an old term by counting copies.
+    /// A leader commits an entry from an earlier term by counting acknowledgements.
     CommitOldTerm,
-    /// Voters are changed without the joint step.
+    /// Voters change without joint consensus.
     SingleStepChange,
-    /// The tie-breaker's extra weight counts at odd sizes too.
+    /// The tie-breaker also gets extra weight when the number of voters is odd.
     TieBreakAtOddSizes,
-    /// The tie-breaker is taken from the configuration document, not from the log.
+    /// The tie-breaker is taken from the cluster configuration instead of the log.
     TieBreakerFromDocument,
-    /// A learner counts in quorums.
+    /// Learners count towards quorums.
     LearnerCounted,
-    /// The vote is not read back after a restart.
+    /// The vote is not restored after a restart.
     VoteForgotten,
-    /// A truncated membership entry stays in force.
+    /// A truncated membership entry stays in effect.
     MembershipNotReverted,
-    /// A leader removes a server without waiting for the log to commit it.
+    /// A leader removes a server before the removal is committed.
     RemovalWithoutQuorum,
-    /// A founder announces its cluster before the founding is durable.
+    /// A node announces a new cluster before the bootstrap is durable.
     FounderDoesNotPersist,
-    /// A copy comes online before it has caught up.
+    /// A copy goes online before it has caught up.
     OnlineBeforeCaughtUp,
-    /// An owner answers when an entry is appended, before it is committed.
+    /// An owner acknowledges a write when it is appended, before it is committed.
     AnswerBeforeCommit,
-    /// An open transaction is kept when the term ends in which it was run.
+    /// An open transaction survives the end of the term in which it ran.
     OpenOverATerm,
-    /// An owner runs transactions before its copy holds every entry, one of its own term included.
+    /// An owner executes transactions before it has applied all entries, including one of its own
+    /// term.
     ExecuteBeforeOwnTerm,
-    /// The write quorum is counted over the voters that are there.
+    /// The write quorum is computed over the live voters only.
     WriteQuorumOfTheLiving,
     /// A voter whose copy is not online loses its vote.
     StatusDecidesTheVote,
-    /// A shard's log is begun anew though the store holds it.
+    /// A shard's log is bootstrapped again although it exists in the log store.
     ShardFoundedTwice,
-    /// A static owner that is away is replaced in the document.
+    /// An unavailable static owner is replaced in the cluster configuration.
     StaticOwnerReassigned,
-    /// Replicas count for the write quorum.
+    /// Replicas count towards the write quorum.
     ReplicaCounted,
-    /// A shard's log lets go of entries that are not durable in the copy yet.
+    /// A shard's log is compacted past the copy's durable position.
     CompactedPastSynced,
-    /// The live copy is put aside before the record of the one that takes its place is durable.
+    /// The live copy is archived before the record of its replacement is durable.
     OldCopyPutAsideFirst,
-    /// A member goes on from entries of a leader that do not follow from its own.
+    /// A follower accepts entries although the preceding entry has a different term.
     DeltaFromDivergedHistory,
-    /// A cluster of one server ends without sealing the shards that it brings.
+    /// A single-server cluster dissolves without sealing the shards to be imported.
     BroughtUnsealed,
-    /// What was brought is imported again by each start, though the shard's log has begun.
+    /// An import is repeated at every restart, although the shard's log has started.
     BroughtTwice,
-    /// A full copy comes without the table of sessions.
+    /// A snapshot omits the session table.
     SessionsLostInCopy,
-    /// A request in a session that is not known any more is run.
+    /// A request in an expired session is executed.
     ExpiredSessionExecuted,
-    /// A request that is in the open batch already is run again with it.
+    /// A duplicate of a request in the open batch is executed again.
     OpenDuplicateExecuted,
-    /// A copy that follows the log does not take over what entries say of sessions.
+    /// A copy that applies the log ignores the entries' session updates.
     SessionsLostInDelta,
-    /// A session of another cluster is taken for one of this, if its numbers are those of one.
+    /// A session from another cluster is accepted if its ID matches a local one.
     SessionOfAnotherCluster,
-    /// A client sends a request again under another sequence.
+    /// A client retries a request with a new sequence number.
     RetryWithNewSequence,
-    /// A node reads what its copy has, though it has answered from beyond that.
+    /// A node serves a read from a position below its read watermark.
     ShownIgnored,
-    /// An interactive transaction is kept when the term ends in which it was begun.
+    /// An interactive transaction survives the end of the term in which it began.
     InteractiveOverATerm,
-    /// An interactive transaction may be open for as long as something is asked of it.
+    /// An interactive transaction never times out while it receives statements.
     InteractiveWithoutLimit,
-    /// A client takes over what an older version of the configuration says.
+    /// A client accepts a layout with an older configuration version.
     OlderLayoutAccepted,
-    /// An owner answers linearizable reads without asking a quorum whether it still leads.
+    /// An owner serves linearizable reads without confirming its leadership with a quorum.
     ReadIndexSkipped,
-    /// A client forgets what it has seen when it goes on with another server.
+    /// A client forgets its observed positions when it fails over.
     TokenIgnoredAfterSwitch,
-    /// A client takes what comes over a connection that it has given up for the answer to its oldest
-    /// request.
+    /// A client treats a reply on a closed connection as the response to its oldest request.
     ReplyOfEarlierConnection,
-    /// A server of an older release is sent what it cannot read.
+    /// A server that runs an older release is sent packets that it cannot decode.
     SentToOlderRelease,
 }
 
 impl Fault {
-    /// Every fault, with the name it is chosen by.
+    /// Every fault with its command-line name.
     pub const ALL: [(Self, &'static str); 38] = [
         (Self::SendBeforePersist, "send-before-persist"),
         (Self::CommitOldTerm, "commit-old-term"),
         (Self::SingleStepChange, "single-step-change"),
         (Self::TieBreakAtOddSizes, "tie-break-at-odd-sizes"),
-        (Self::TieBreakerFromDocument, "tie-breaker-from-document"),
+        (Self::TieBreakerFromDocument, "tie-breaker-from-config"),
         (Self::LearnerCounted, "learner-counted"),
         (Self::VoteForgotten, "vote-forgotten"),
         (Self::MembershipNotReverted, "membership-not-reverted"),
         (Self::RemovalWithoutQuorum, "removal-without-quorum"),
-        (Self::FounderDoesNotPersist, "founder-does-not-persist"),
+        (Self::FounderDoesNotPersist, "bootstrap-not-persisted"),
         (Self::OnlineBeforeCaughtUp, "online-before-caught-up"),
-        (Self::AnswerBeforeCommit, "answer-before-commit"),
-        (Self::OpenOverATerm, "open-over-a-term"),
+        (Self::AnswerBeforeCommit, "reply-before-commit"),
+        (Self::OpenOverATerm, "open-batch-survives-term"),
         (Self::ExecuteBeforeOwnTerm, "execute-before-own-term"),
-        (Self::WriteQuorumOfTheLiving, "write-quorum-of-the-living"),
-        (Self::StatusDecidesTheVote, "status-decides-the-vote"),
-        (Self::ShardFoundedTwice, "shard-founded-twice"),
+        (Self::WriteQuorumOfTheLiving, "write-quorum-of-live-voters"),
+        (Self::StatusDecidesTheVote, "offline-copy-loses-vote"),
+        (Self::ShardFoundedTwice, "shard-bootstrapped-twice"),
         (Self::StaticOwnerReassigned, "static-owner-reassigned"),
         (Self::ReplicaCounted, "replica-counted"),
         (Self::CompactedPastSynced, "compacted-past-synced"),
-        (Self::OldCopyPutAsideFirst, "old-copy-put-aside-first"),
+        (Self::OldCopyPutAsideFirst, "old-copy-archived-first"),
         (Self::DeltaFromDivergedHistory, "delta-from-diverged-history"),
-        (Self::BroughtUnsealed, "brought-unsealed"),
-        (Self::BroughtTwice, "imported-at-each-start"),
-        (Self::SessionsLostInCopy, "sessions-lost-in-a-full-copy"),
+        (Self::BroughtUnsealed, "import-unsealed"),
+        (Self::BroughtTwice, "import-repeated"),
+        (Self::SessionsLostInCopy, "sessions-lost-in-snapshot"),
         (Self::ExpiredSessionExecuted, "expired-session-executed"),
         (Self::OpenDuplicateExecuted, "duplicate-in-the-open-batch"),
-        (Self::SessionsLostInDelta, "sessions-lost-in-a-delta"),
+        (Self::SessionsLostInDelta, "sessions-lost-in-delta"),
         (Self::SessionOfAnotherCluster, "session-of-another-cluster"),
         (Self::RetryWithNewSequence, "retry-with-a-new-sequence"),
-        (Self::ShownIgnored, "shown-ignored"),
-        (Self::InteractiveOverATerm, "interactive-over-a-term"),
+        (Self::ShownIgnored, "read-watermark-ignored"),
+        (Self::InteractiveOverATerm, "interactive-survives-term"),
         (Self::InteractiveWithoutLimit, "interactive-without-a-limit"),
         (Self::OlderLayoutAccepted, "older-layout-accepted"),
         (Self::ReadIndexSkipped, "read-index-skipped"),
@@ -132,7 +133,7 @@ impl Fault {
 
 #[cfg(quorate_faults)]
 impl Fault {
-    /// The name it is chosen by.
+    /// The fault's command-line name.
     #[must_use]
     pub fn name(self) -> &'static str {
         Self::ALL.iter().find(|(fault, _)| *fault == self).map_or("", |(_, name)| name)
@@ -147,7 +148,7 @@ impl core::str::FromStr for Fault {
         let known = Self::ALL.iter().find(|(_, known)| *known == name);
         known.map(|(fault, _)| *fault).ok_or_else(|| {
             let names: Vec<&str> = Self::ALL.iter().map(|(_, name)| *name).collect();
-            format!("there is no fault '{name}'; there are {}", names.join(", "))
+            format!("unknown fault '{name}'; expected one of: {}", names.join(", "))
         })
     }
 }
@@ -155,19 +156,19 @@ impl core::str::FromStr for Fault {
 #[cfg(quorate_faults)]
 static ACTIVE: core::sync::atomic::AtomicU8 = core::sync::atomic::AtomicU8::new(0);
 
-/// Chooses the fault of this process; `None`: none.
+/// Enables one fault for the whole process, or none.
 #[cfg(quorate_faults)]
 pub fn set(fault: Option<Fault>) {
     ACTIVE.store(fault.map_or(0, |f| f as u8), core::sync::atomic::Ordering::SeqCst);
 }
 
-/// Whether `fault` is switched on.
+/// Whether `fault` is enabled.
 #[cfg(quorate_faults)]
 pub fn active(fault: Fault) -> bool {
     ACTIVE.load(core::sync::atomic::Ordering::SeqCst) == fault as u8
 }
 
-/// Whether `fault` is switched on: never in this build.
+/// Whether `fault` is enabled. Always false in this build.
 #[cfg(not(quorate_faults))]
 pub(crate) const fn active(_fault: Fault) -> bool {
     false

@@ -1,4 +1,4 @@
-//! Identities: newtypes, so that a term is never taken for an index.
+//! Identifiers and counters. Each is a newtype, so that a term cannot be confused with an index.
 
 use core::fmt;
 
@@ -13,13 +13,13 @@ macro_rules! id128 {
         pub struct $name(pub u128);
 
         impl $name {
-            /// The first eight hexadecimal digits, enough to tell nodes apart in a message.
+            /// The first eight hexadecimal digits, for use in messages.
             #[must_use]
             pub fn short(&self) -> String {
                 format!("{:08x}", self.0 >> 96)
             }
 
-            /// Reads the 32 hexadecimal digits that `Display` writes.
+            /// Parses the 32 hexadecimal digits that `Display` produces.
             #[must_use]
             pub fn parse(text: &str) -> Option<Self> {
                 if text.len() != 32 {
@@ -44,16 +44,16 @@ macro_rules! id128 {
 }
 
 id128! {
-    /// Who a node is: 128 random bits, made with its data directory and never reused.
+    /// Identifies a node: 128 random bits, generated with its data directory and never reused.
     NodeId
 }
 id128! {
-    /// Which cluster: 128 random bits, made when the cluster is founded.
+    /// Identifies a cluster: 128 random bits, generated at bootstrap.
     ClusterId
 }
 id128! {
-    /// Which database: 128 random bits, made by whoever proposes to create it. A database that is
-    /// dropped and made again under its old name has another.
+    /// Identifies a database: 128 random bits, generated when its creation is proposed. A database
+    /// that is dropped and recreated under the same name gets a new ID.
     DatabaseId
 }
 
@@ -66,16 +66,16 @@ macro_rules! counter {
         pub struct $name(pub u64);
 
         impl $name {
-            /// Zero: before the first.
+            /// The value that precedes the first valid one.
             pub const ZERO: Self = Self(0);
 
-            /// The next one. Counters of 64 bits do not run out in a cluster's life; saturates.
+            /// The next value. Saturates, although a 64-bit counter cannot run out in practice.
             #[must_use]
             pub const fn next(self) -> Self {
                 Self(self.0.saturating_add(1))
             }
 
-            /// The one before; zero stays zero.
+            /// The previous value, saturating at zero.
             #[must_use]
             pub const fn previous(self) -> Self {
                 Self(self.0.saturating_sub(1))
@@ -91,7 +91,7 @@ macro_rules! counter {
 }
 
 counter! {
-    /// A Raft term: at most one leader each (Raft paper, section 5.1).
+    /// A Raft term, which has at most one leader (Raft paper, section 5.1).
     Term
 }
 counter! {
@@ -99,65 +99,69 @@ counter! {
     Index
 }
 counter! {
-    /// The version of the configuration document; rises by one with every change of it.
+    /// The version of the cluster configuration. Incremented by every change.
     ConfigVersion
 }
 
 counter! {
-    /// A directory that holds a copy of a shard on one node: a full copy that takes the place of an
-    /// older one gets the next. Never used twice for one shard on one disk; the first is 1.
+    /// Numbers the directories that hold a shard's copy on one node, starting at 1. Each snapshot
+    /// that replaces the copy gets the next generation. Never reused for the same shard on the same
+    /// disk.
     Generation
 }
 
-/// Which log of a node: the configuration log, or a shard's.
+/// Identifies a Raft log: the configuration log or the log of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct LogId(pub u64);
 
 impl LogId {
-    /// The one log that replicates the configuration document.
+    /// The log that replicates the cluster configuration.
     pub const CONFIGURATION: Self = Self(0);
 
-    /// The one given out after this one; never given twice in a cluster's life.
+    /// The next ID in allocation order. IDs are never reused within a cluster.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
 
-    /// The one given out before this one; the configuration log has none before it.
+    /// The previous ID in allocation order, saturating at the configuration log.
     #[must_use]
     pub const fn previous(self) -> Self {
         Self(self.0.saturating_sub(1))
     }
 }
 
-/// One start of a node. Persisted before any contact, so that a peer that remembers a start
-/// which the node's directory does not know has found a restored or cloned directory.
+/// One run of a node's process. It is persisted before the node contacts any peer. If a peer
+/// remembers an incarnation that the data directory does not, the directory was restored from a
+/// backup or cloned.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Start {
-    /// Counts the starts of this directory from 1.
+    /// Counts the incarnations of this data directory, from 1.
     pub number: u64,
-    /// Random, so that two directories with one past do not agree by counting.
+    /// A random value that distinguishes clones of a directory, whose counters would otherwise
+    /// match.
     pub nonce: u64,
-    /// What the release speaks that was started.
+    /// The protocol version of the running release.
     pub protocol: Protocol,
 }
 
 impl Start {
-    /// One of this release.
+    /// An incarnation of the current release.
     #[must_use]
     pub const fn new(number: u64, nonce: u64) -> Self {
         Self { number, nonce, protocol: Protocol::NEWEST }
     }
 }
 
-/// A stream to a peer, named by the adapter; never reused within a run.
+/// Identifies a connection to a peer. Assigned by the I/O layer and never reused within a process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct LinkId(pub u64);
 
-/// A batch of storage operations handed out by [`crate::Output::Persist`].
+/// Identifies a batch of storage operations in [`crate::Output::Persist`].
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct PersistId(pub u64);
 
-/// A command of the adapter's (an operator's or a client's), to be answered once.
+/// Identifies an operator or client command. Assigned by the I/O layer; each gets exactly one
+/// reply.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct CommandId(pub u64);

@@ -1,27 +1,28 @@
-//! The part of Quorate that *decides*: a pure, deterministic state machine.
+//! The logic of a Quorate node as a pure, deterministic state machine.
 //!
-//! No sockets, files, clock, threads or operating-system randomness in here: one [`Node`] runs
-//! unchanged in production, driven by `quorate-io`, and in the simulator, driven by `quorate-sim`.
+//! This crate uses no sockets, files, clocks, threads or OS randomness. The same [`Node`] runs in
+//! production, driven by `quorate-io`, and in the simulator, driven by `quorate-sim`.
 //!
-//! # The contract
+//! # Contract
 //!
-//! One thing happens at a time, and everything it causes comes out before the next:
+//! The driver passes in one input at a time, and drains all resulting outputs before the next:
 //!
 //! ```text
-//! node.handle(now, input)          one thing happened
-//! node.poll_output() -> Option     drain until None before the next handle
-//! node.next_timeout() -> Option    when Input::Timer is due, unless something happens before
+//! node.handle(now, input)          process one input
+//! node.poll_output() -> Option     drain until None before the next call to handle
+//! node.next_timeout() -> Option    when to send Input::Timer, if no other input comes first
 //! ```
 //!
-//! * `now` never goes back. It is monotonic, not wall-clock time.
-//! * Storage is asynchronous. [`Output::Persist`] goes out, [`Input::Persisted`] comes back, in
-//!   order; whatever rests on a write is held back until then. After a crash any prefix of the
-//!   writes that were outstanding may have survived.
-//! * The adapter authenticates links and encrypts them; core trusts the [`NodeId`] of a link and
-//!   nothing else. Every byte is decoded by [`wire`], whose bounds hold whatever was sent.
-//! * [`Output::Stop`] is the last output. What it says decides whether the directory may be reused.
+//! * `now` is monotonic, not wall-clock time.
+//! * Storage is asynchronous. Each [`Output::Persist`] is confirmed by an [`Input::Persisted`], in
+//!   order, and outputs that depend on a write are held back until then. A crash may preserve any
+//!   prefix of the outstanding writes.
+//! * The driver authenticates and encrypts links. The core trusts only a link's [`NodeId`]. All
+//!   received bytes are decoded by [`wire`], which enforces its size limits on any input.
+//! * [`Output::Stop`] is the last output. Its reason determines whether the data directory may be
+//!   reused.
 //!
-//! The canonical loop, complete and compiled:
+//! A minimal driver loop:
 //!
 //! ```
 //! use quorate_core::{Input, Node, NodeConfig, NodeId, Output, Recovered, Time};
@@ -30,14 +31,14 @@
 //! let mut node = Node::new(config, Recovered::fresh(NodeId(7)), [0; 32], Time::ZERO);
 //! let mut now = Time::ZERO;
 //! for _ in 0..100 {
-//!     // Drain: a real adapter writes, sends and dials here.
+//!     // Drain the outputs. A real driver writes, sends and dials here.
 //!     let mut durable = Vec::new();
 //!     while let Some(output) = node.poll_output() {
 //!         if let Output::Persist { id, .. } = output {
 //!             durable.push(id);
 //!         }
 //!     }
-//!     // Something happens: a write has become durable, or the next timer is due.
+//!     // Feed the next input: a completed write, or else the next timer.
 //!     if let Some(id) = durable.pop() {
 //!         node.handle(now, Input::Persisted { id });
 //!     } else if let Some(due) = node.next_timeout() {
@@ -45,7 +46,7 @@
 //!         node.handle(now, Input::Timer);
 //!     }
 //! }
-//! // Alone, it has founded a cluster after the wait.
+//! // The node found no peers, so it bootstrapped its own cluster.
 //! assert!(node.status(now).cluster.is_some());
 //! ```
 #![forbid(unsafe_code)]

@@ -7,31 +7,31 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{ConfigVersion, Index, NodeId, Term};
 
-/// Voters that decide together, and who breaks a tie among them.
+/// A set of voters and its tie-breaker.
 #[derive(Clone, Default, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Half {
-    /// Who votes.
+    /// The voting nodes.
     pub voters: BTreeSet<NodeId>,
-    /// The voter that makes exactly half of an even number a quorum. Explicit, in the log, never
-    /// computed from the configuration document.
+    /// The voter whose agreement makes exactly half of an even-sized set a quorum. Always recorded
+    /// in the log, never derived from the cluster configuration.
     pub tie_breaker: Option<NodeId>,
 }
 
-/// Who takes part in a log: one half, or two while a change of voters is under way.
+/// The members of a log. Has two voter sets during joint consensus, and otherwise one.
 #[derive(Clone, Default, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Membership {
-    /// The voters; while joint, the new ones.
+    /// The voters; during joint consensus, the new ones.
     pub incoming: Half,
-    /// While joint, the old voters: both halves must agree.
+    /// The old voters during joint consensus. Decisions then need a quorum of both sets.
     pub outgoing: Option<Half>,
-    /// Who receives the log without a vote.
+    /// Members that receive the log but do not vote.
     pub learners: BTreeSet<NodeId>,
-    /// The configuration version that this membership implements.
+    /// The cluster configuration version that this membership implements.
     pub version: ConfigVersion,
 }
 
 impl Membership {
-    /// A membership of one voter, who is also the tie-breaker.
+    /// A membership with `node` as its only voter and tie-breaker.
     #[must_use]
     pub fn founder(node: NodeId, version: ConfigVersion) -> Self {
         Self {
@@ -42,26 +42,26 @@ impl Membership {
         }
     }
 
-    /// Whether a change of voters is under way.
+    /// Whether this is a joint membership.
     #[must_use]
     pub fn is_joint(&self) -> bool {
         self.outgoing.is_some()
     }
 
-    /// Whether `node` votes, in either half.
+    /// Whether `node` is in either voter set.
     #[must_use]
     pub fn is_voter(&self, node: NodeId) -> bool {
         self.incoming.voters.contains(&node)
             || self.outgoing.as_ref().is_some_and(|half| half.voters.contains(&node))
     }
 
-    /// Whether `node` takes part at all.
+    /// Whether `node` is a voter or a learner.
     #[must_use]
     pub fn contains(&self, node: NodeId) -> bool {
         self.is_voter(node) || self.learners.contains(&node)
     }
 
-    /// Everyone who votes in either half.
+    /// The union of both voter sets.
     #[must_use]
     pub fn voters(&self) -> BTreeSet<NodeId> {
         let mut all = self.incoming.voters.clone();
@@ -71,7 +71,7 @@ impl Membership {
         all
     }
 
-    /// Everyone who receives the log.
+    /// All voters and learners.
     #[must_use]
     pub fn members(&self) -> BTreeSet<NodeId> {
         let mut all = self.voters();
@@ -80,42 +80,42 @@ impl Membership {
     }
 }
 
-/// What an entry carries.
+/// The content of an entry.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Payload {
-    /// Nothing: a leader's first entry of its term.
+    /// The no-op with which a leader opens its term.
     Empty,
-    /// In force from the moment it is appended, and again without force when truncated.
+    /// A membership. It takes effect when appended, and is reverted if truncated.
     Membership(Membership),
-    /// For the state machine; takes effect when committed.
+    /// A state machine command, applied once it is committed.
     Data(Bytes),
 }
 
 /// One entry of a log.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Entry {
-    /// Its position; 1 is the first.
+    /// The entry's index, starting at 1.
     pub index: Index,
-    /// The term of the leader that made it.
+    /// The term of the leader that created the entry.
     pub term: Term,
-    /// What it carries.
+    /// The entry's content.
     pub payload: Payload,
 }
 
-/// The state that a log builds on.
+/// The state at the start of a compacted log.
 #[derive(Clone, Default, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// The last entry it contains; 0: none.
+    /// The last included index; 0 if nothing is compacted.
     pub index: Index,
     /// The term of that entry.
     pub term: Term,
-    /// The membership in force at that entry.
+    /// The membership in effect at that entry.
     pub membership: Membership,
-    /// The state machine, encoded by its owner.
+    /// The encoded state machine; empty if it is stored externally.
     pub data: Bytes,
 }
 
-/// What an entry takes on the wire, roughly, in bytes.
+/// Approximate encoded size of an entry, in bytes.
 #[must_use]
 pub fn size_of_entry(entry: &Entry) -> usize {
     24 + match &entry.payload {
@@ -125,20 +125,20 @@ pub fn size_of_entry(entry: &Entry) -> usize {
     }
 }
 
-/// Names a read of one log in one run.
+/// Identifies a read. Unique per log within one process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ReadId(pub u64);
 
-/// Entries of a log that are wanted from the disk: those from `from` on and before `to`, as many as
-/// fit, but the first in any case.
+/// A request to read the entries `from..to` from disk. The result has as many as fit in
+/// `bytes_max`, but at least one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogRead {
-    /// To be repeated in the answer.
+    /// To be passed back with the result.
     pub id: ReadId,
-    /// The first. It is durable.
+    /// The first index, which is durable.
     pub from: Index,
-    /// The one after the last.
+    /// The end index, exclusive.
     pub to: Index,
-    /// The most bytes of all together.
+    /// Size limit of all entries together.
     pub bytes_max: usize,
 }

@@ -1,138 +1,140 @@
-//! Rare states that matter. A simulation that never came to one has proved nothing of it.
+//! Coverage marks for rare but important states. A simulation proves nothing about a state that it
+//! never reached.
 //!
-//! `sometimes!(Name)` stands where the state is entered, `sometimes!(condition, Name)` where it may be.
-//! A mark changes nothing that a node does. They are counted, for each thread by itself, only with the
-//! feature `marks`, which the simulator asks for, and in tests; in any other build nothing of them is left.
+//! `sometimes!(Name)` records that a state was reached, and `sometimes!(condition, Name)` does so
+//! conditionally. Marks never affect behaviour. They are counted per thread in tests and with the
+//! `marks` feature, which the simulator enables, and are compiled out otherwise.
 //!
-//! A campaign of the simulator tells how often each was reached, and a long one that misses one fails. For
-//! each a test of this crate leads to it in a few scripted steps, and says so by `reaches!(Name)`.
+//! A simulator campaign reports how often each mark was reached, and a long campaign fails if it
+//! misses one. Each mark also has a scripted test in this crate, which declares it with
+//! `reaches!(Name)`.
 
 macro_rules! marks {
     ($($(#[$doc:meta])* $variant:ident = $name:literal,)*) => {
-        /// A rare state.
+        /// A rare state whose coverage is tracked.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
         pub enum Mark {
             $($(#[$doc])* $variant,)*
         }
 
         impl Mark {
-            /// All of them, with their names.
+            /// Every mark with its name.
             pub const ALL: &'static [(Self, &'static str)] = &[$((Self::$variant, $name),)*];
         }
     };
 }
 
 marks! {
-    // Logs.
-    /// A leader is elected while two memberships must agree.
+    // Raft.
+    /// A leader is elected under joint consensus.
     ElectedUnderJoint = "elected-under-a-joint-membership",
-    /// A leader is elected by exactly half of the voters, the tie-breaker among them.
+    /// A leader is elected by exactly half of the voters, including the tie-breaker.
     ElectedByTieBreaker = "elected-by-the-tie-breaker",
-    /// A candidate of a higher term is ignored, since the leader was heard a moment ago.
+    /// A vote request with a higher term is ignored, because the leader's lease is still valid.
     DisruptionIgnored = "disruptive-candidate-ignored",
-    /// An election comes up while the candidate's vote for itself is being written.
+    /// The election timeout fires while the candidate is still persisting its own vote.
     OwnVoteSlow = "own-vote-slower-than-an-election",
-    /// A quorum holds an entry of an earlier term, and that alone does not commit it.
-    EarlierTermHeld = "earlier-term-not-committed-by-copies",
-    /// Entries are cut off that contradict the leader's.
-    LogCut = "log-cut",
-    /// The membership in force is cut off with them.
-    MembershipCut = "membership-cut",
-    /// A leader without a quorum gives up its office.
+    /// A quorum has stored an entry from an earlier term, which does not commit it.
+    EarlierTermHeld = "earlier-term-on-quorum",
+    /// Entries that conflict with the leader's are truncated.
+    LogCut = "log-truncated",
+    /// The truncated entries include the current membership.
+    MembershipCut = "membership-truncated",
+    /// A leader steps down because it has lost its quorum.
     LeaderWithoutQuorum = "leader-without-a-quorum",
-    /// A leader hands over since its own disk is what all wait for.
+    /// A leader transfers leadership because its own disk is slow.
     SlowLeader = "leader-with-a-slow-disk",
-    /// A hand-over was not taken up in time.
-    TransferGivenUp = "transfer-given-up",
-    /// A leader has committed a membership in which it has no vote.
-    LeaderLeftOut = "leader-left-out",
-    /// A voter that lacks what it once held does not stand for election.
+    /// A leadership transfer times out.
+    TransferGivenUp = "transfer-timed-out",
+    /// A leader commits a membership in which it is not a voter.
+    LeaderLeftOut = "leader-no-longer-voter",
+    /// A voter with a corrupt log does not campaign.
     VoterAbstains = "voter-abstains",
-    /// A member lacks entries that come before what was sent to it.
+    /// A follower receives entries that would leave a gap in its log.
     AppendAfterGap = "append-after-a-gap",
-    /// An entry that was durable cannot be read back.
+    /// A durable entry cannot be read back.
     EntryUnreadable = "entry-unreadable",
-    /// Such an entry is known all the same, by its place in the log.
+    /// An unreadable entry is reconstructed from the log's metadata.
     EntryRebuilt = "unreadable-entry-rebuilt",
-    /// Nothing is written, so that there is a copy to be had that holds such an entry.
-    UnreadableSteppedOver = "unreadable-entry-stepped-over",
-    /// A member is behind the beginning of its leader's log: only a whole copy brings it up.
-    DeltaRefused = "delta-refused-for-a-gap",
+    /// An idle owner advances the copies past an unreadable entry, so that a snapshot can cover it.
+    UnreadableSteppedOver = "unreadable-entry-skipped",
+    /// A follower needs entries that the leader has compacted, and therefore a snapshot.
+    DeltaRefused = "snapshot-required",
 
     // Shards.
-    /// A request that has run in its session is answered by what the session kept.
+    /// A retried request is served from its session's result cache.
     SessionReplayed = "session-replayed",
-    /// The answer was too large to be kept: only that it was done is known.
-    AnswerNotKept = "answer-not-kept",
-    /// A request comes again while its first attempt waits to be run.
+    /// A retried request was applied, but its result was too large to cache.
+    AnswerNotKept = "result-not-cached",
+    /// A retry arrives while the first attempt is still queued.
     DuplicateInBatch = "duplicate-in-the-batch",
-    /// A request comes in a session that has ended.
+    /// A request arrives for an expired session.
     SessionExpired = "session-expired",
-    /// A request comes again after its answer was acknowledged.
+    /// A retry arrives after the client has acknowledged the result.
     Superseded = "request-superseded",
-    /// What an owner has run, and appended, is undone in its copy.
-    OpenUndone = "open-batch-undone",
-    /// An owner is deposed while the engine runs for it: nothing is appended.
+    /// An owner rolls back a batch that it has already executed and appended.
+    OpenUndone = "open-batch-rolled-back",
+    /// An owner loses leadership while its engine executes a batch, which is then not appended.
     DeposedWhileRunning = "deposed-while-running",
-    /// An owner's engine has not answered for longer than a transaction may take.
-    EngineSilent = "engine-silent",
-    /// An entry that an owner lost sight of was replaced by another.
-    AppendedInVain = "appended-in-vain",
-    /// It was committed after all.
-    CommittedAfterAll = "committed-after-all",
-    /// An entry is committed on fewer copies than the write quorum asks for, and answered so.
+    /// An owner's engine is unresponsive for longer than the transaction time limit.
+    EngineSilent = "engine-stalled",
+    /// An entry whose outcome the owner did not know was replaced by another.
+    AppendedInVain = "in-doubt-entry-replaced",
+    /// An entry whose outcome the owner did not know was committed.
+    CommittedAfterAll = "in-doubt-entry-committed",
+    /// An entry is committed on fewer copies than the write quorum requires, and reported as such.
     BelowQuorum = "committed-below-quorum",
-    /// A copy is one of another shard, or holds something else than the log.
+    /// A copy belongs to another shard or has diverged from the log.
     CopyDiverged = "copy-diverged",
-    /// The entries after a whole copy are gone before anybody could hold them for it.
-    HoldRefused = "hold-refused",
-    /// What was fetched does not fit the log any more when it is to take the live copy's place.
+    /// A request to retain the log for a snapshot transfer is refused.
+    HoldRefused = "retention-refused",
+    /// A received snapshot no longer matches the log when it is about to be installed.
     InstallRefused = "install-refused",
-    /// An interactive transaction is undone, for its owner's term is over.
-    InteractiveCut = "interactive-cut-by-a-term",
+    /// An interactive transaction is rolled back because its owner's term has ended.
+    InteractiveCut = "interactive-aborted-by-term",
 
-    // Whole copies.
-    /// A whole copy goes on with chunks that an earlier attempt has brought.
+    // Snapshot transfers.
+    /// A transfer reuses chunks from an earlier attempt.
     CopyResumed = "copy-resumed",
-    /// A donor is silent in the midst of a whole copy.
-    DonorSilent = "donor-silent",
-    /// A donor cannot give a whole copy now.
+    /// A donor stops responding during a transfer.
+    DonorSilent = "donor-timed-out",
+    /// A donor refuses a transfer.
     DonorRefused = "donor-refused",
-    /// A shard's new holder takes the log rather than wait for a whole copy.
-    BlankTakesLog = "blank-copy-takes-the-log",
+    /// A new, empty copy replays the log instead of waiting for a snapshot.
+    BlankTakesLog = "empty-copy-replays-log",
 
     // Clusters.
-    /// A node whose directory is not what others know of it stops.
+    /// A node stops because its data directory contradicts what its peers remember.
     StaleDirectory = "stale-directory",
-    /// Two clusters have each offered to take in the other.
+    /// Two clusters each offer to absorb the other.
     OffersCrossed = "offers-crossed",
-    /// A cluster that has dissolved says so once more: its answer was lost.
-    DissolvedUnheard = "dissolved-unheard",
-    /// An offer to take in another cluster is taken back.
+    /// A dissolved cluster confirms its dissolution again, because the first response was lost.
+    DissolvedUnheard = "dissolve-response-lost",
+    /// An offer to absorb another cluster is withdrawn.
     OfferWithdrawn = "offer-withdrawn",
-    /// A member hears from elsewhere that its cluster has ended.
+    /// A member learns from another cluster that its own has dissolved.
     StragglerFollows = "straggler-follows",
-    /// Two clusters that hold databases meet, and neither can end.
+    /// Two clusters that both hold databases meet, and neither can dissolve.
     SplitSeen = "split-seen",
-    /// A server of an older release is not sent what it could not read.
-    OlderReleaseSpared = "older-release-spared",
-    /// A node tells a request at once that too few are in reach.
-    NobodyInReach = "nobody-in-reach",
+    /// A packet is withheld from a server whose older release could not decode it.
+    OlderReleaseSpared = "packet-withheld-from-older-release",
+    /// A node fails a request immediately because too few servers are reachable.
+    NobodyInReach = "quorum-unreachable",
 
     // Clients.
-    /// A client loses a connection with a write on its way, which is sent again elsewhere.
+    /// A client loses a connection with a write in flight, and retries it.
     WriteInDoubt = "write-in-doubt",
-    /// An answer says that what became of a write is not known, and it is sent again.
+    /// A server reports a write's outcome as unknown, and the client retries it.
     OutcomeInDoubt = "outcome-in-doubt",
-    /// A client's transaction is lost with the connection to its server.
+    /// A client loses a transaction together with its connection.
     TransactionLost = "transaction-lost-with-its-connection",
-    /// A transaction has begun that nobody waits for any more, and is undone.
-    OrphanUndone = "orphan-transaction-undone",
-    /// A client's session has ended, and what was not done goes on in another.
+    /// A transaction begins after its request was abandoned, and is rolled back.
+    OrphanUndone = "orphan-transaction-rolled-back",
+    /// A client's session expires, and its unapplied requests move to a new one.
     SessionReplaced = "client-session-replaced",
-    /// A server tells of a layout that is older than the client's.
-    OlderLayout = "older-layout-told",
-    /// All servers that a client knows refuse it.
+    /// A client receives a layout that is older than its own.
+    OlderLayout = "older-layout-received",
+    /// All servers known to a client reject it.
     RefusedByAll = "refused-by-all",
 }
 
@@ -156,13 +158,13 @@ mod counts {
         });
     }
 
-    /// How often a mark was reached by this thread since all were last taken.
+    /// How often this thread has reached `mark` since the last [`take`].
     #[must_use]
     pub fn reached(mark: Mark) -> u64 {
         REACHED.with(|reached| reached[mark as usize].get())
     }
 
-    /// How often each mark was reached by this thread since it was last asked, by name.
+    /// Returns and resets this thread's counts, by mark name.
     #[must_use]
     pub fn take() -> Vec<(&'static str, u64)> {
         REACHED.with(|reached| {
@@ -177,11 +179,11 @@ pub(crate) use counts::reach;
 #[cfg(any(test, feature = "marks"))]
 pub use counts::{reached, take};
 
-/// Not counted in this build.
+/// Does nothing, because marks are not counted in this build.
 #[cfg(not(any(test, feature = "marks")))]
 pub(crate) const fn reach(_mark: Mark) {}
 
-/// A rare state is entered here; with a condition: if that holds.
+/// Records that a mark was reached, optionally only if a condition holds.
 macro_rules! sometimes {
     ($mark:ident) => {
         $crate::marks::reach($crate::marks::Mark::$mark)
@@ -194,7 +196,7 @@ macro_rules! sometimes {
 }
 pub(crate) use sometimes;
 
-/// The test in which this stands leads to a state, or fails.
+/// Asserts that the enclosing test reaches the given marks before it ends.
 #[cfg(test)]
 macro_rules! reaches {
     ($($mark:ident),+) => {

@@ -1,7 +1,7 @@
-//! What one node has measured of its own side: how long others take to acknowledge what its logs send,
-//! what has gone over its links, and whether the shards that it owns can be written.
+//! Statistics that one node collects: replication latency, traffic per peer, and whether the shards
+//! that it owns accept writes.
 //!
-//! For people and monitors. Nothing here decides anything, and nothing is kept on the disk.
+//! They are for operators and monitoring only. They affect no decision and are not persisted.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -12,22 +12,23 @@ use crate::packet_kind::PacketKind;
 use crate::raft::Latency;
 use crate::shard::ShardError;
 
-/// What one node has measured.
+/// The statistics of one node.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Measures {
-    /// The shards that it owns; at most [`Configuration::LOGS_MAX`].
+    /// The shards that the node owns; at most [`Configuration::LOGS_MAX`].
     pub owned: Vec<Owned>,
-    /// How the servers follow the logs of shards that it leads; at most [`Measures::PEERS_MAX`].
+    /// Replication latency of each follower, over all shards that the node leads; at most
+    /// [`Measures::PEERS_MAX`].
     pub followers: Vec<(NodeId, Latency)>,
-    /// What went over its links, by the node at the other end; at most [`Measures::PEERS_MAX`].
+    /// Traffic per peer; at most [`Measures::PEERS_MAX`].
     pub traffic: Vec<(NodeId, Traffic)>,
 }
 
 impl Measures {
-    /// Of how many other nodes at most it tells.
+    /// Maximum number of peers in a report.
     pub const PEERS_MAX: usize = Configuration::SERVERS_MAX;
 
-    /// Whether its lists keep their bounds.
+    /// Whether all lists are within their limits.
     pub(crate) fn fits(&self) -> bool {
         self.owned.len() <= Configuration::LOGS_MAX
             && self.followers.len() <= Self::PEERS_MAX
@@ -35,50 +36,50 @@ impl Measures {
     }
 }
 
-/// Why a server's measures are not there.
+/// Why a server's statistics are unavailable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NoMeasures {
-    /// There is no link to it.
-    #[error("not in reach")]
+    /// There is no link to the server.
+    #[error("unreachable")]
     OutOfReach,
-    /// It was asked, and did not answer in time.
-    #[error("no answer in time")]
+    /// The server did not respond in time.
+    #[error("timed out")]
     TooLate,
 }
 
-/// A shard, as its owner sees it.
+/// The status of a shard, as reported by its owner.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Owned {
-    /// Its log.
+    /// The shard's log.
     pub log: LogId,
-    /// The term in which it is led.
+    /// The owner's term.
     pub term: Term,
-    /// What a write would be refused with at the moment; `None`: it can be written.
+    /// The error that a write would get now; `None` if the shard accepts writes.
     pub refuses: Option<ShardError>,
 }
 
-/// What went over the links between two nodes, as one of them counts it, since its start.
+/// Traffic between two nodes, as counted by one of them since its process started.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Traffic {
-    /// Written to the socket, by [`PacketKind`].
+    /// Packets written to the socket, indexed by [`PacketKind`].
     pub sent: [Tally; PacketKind::COUNT],
-    /// Read from the socket, whole and authentic, likewise.
+    /// Complete, authenticated packets read from the socket, indexed by [`PacketKind`].
     pub received: [Tally; PacketKind::COUNT],
-    /// Waiting to be written at the moment.
+    /// Packets that are currently waiting to be written.
     pub queued: Tally,
-    /// Handed over to be sent, and not written: the link ended before.
+    /// Packets that were still queued when their link closed.
     pub dropped: Tally,
-    /// How many links there were. Two nodes that dial each other at once open one too many.
+    /// Number of links opened. Two nodes that dial each other simultaneously open an extra one.
     pub links: u64,
 }
 
-/// A number of packets.
+/// A count of packets and their size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Tally {
-    /// How many.
+    /// Number of packets.
     pub messages: u64,
-    /// Their bytes together, before they are encrypted.
+    /// Total size before encryption.
     pub bytes: u64,
 }
 

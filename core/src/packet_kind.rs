@@ -2,43 +2,43 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What a packet is for.
+/// The category of a packet.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PacketKind {
-    /// Greetings, and what the sender is.
+    /// Handshakes and peer status.
     Links,
-    /// The sender is alive, and whom it has heard.
+    /// Keepalives.
     Alive,
-    /// Entries of a log, and commit indices.
+    /// Raft appends, including those that carry only a commit index.
     Entries,
-    /// Answers to entries.
+    /// Responses to appends.
     Acknowledgements,
-    /// Heartbeats of the configuration log, and their answers.
+    /// Heartbeats of the configuration log, and their responses.
     Heartbeats,
-    /// Votes, and what asks for them.
+    /// Votes, pre-votes and leadership transfers.
     Elections,
-    /// Small messages of several logs together: mostly heartbeats of shards, and answers.
+    /// Coalesced messages of several logs, mostly shard heartbeats and their responses.
     Batches,
-    /// Questions to the coordinator, and answers.
+    /// Requests to the coordinator, and their responses.
     Requests,
-    /// Transactions on their way to an owner, and what came of them.
+    /// Forwarded transactions and their results.
     Sql,
-    /// Whole copies, snapshots and documents, and how far copies are.
+    /// Snapshots, snapshot transfers, relayed configurations and copy status reports.
     Copies,
-    /// Comparisons of copies.
+    /// Verification of copies.
     Comparisons,
-    /// What nodes have measured.
+    /// Statistics.
     Measures,
-    /// Not to be told: malformed, or of another version.
+    /// Malformed, or from another protocol version.
     Unknown,
 }
 
 impl PacketKind {
-    /// How many there are.
+    /// The total number of voters.
     pub const COUNT: usize = 13;
 
-    /// All of them, each at the place of its number.
+    /// All kinds, indexed by their discriminant.
     pub const ALL: [Self; Self::COUNT] = [
         Self::Links,
         Self::Alive,
@@ -55,7 +55,7 @@ impl PacketKind {
         Self::Unknown,
     ];
 
-    /// Its name, one word.
+    /// The kind's lowercase name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -75,8 +75,9 @@ impl PacketKind {
         }
     }
 
-    /// Whether others may overtake it on its link: transactions and their answers can be large, and whoever hears
-    /// nothing else meanwhile takes the sender for dead.
+    /// Whether other packets may overtake this kind on a link. Transactions and results can be
+    /// large, and a peer that received no heartbeats in the meantime would consider the sender
+    /// dead.
     #[must_use]
     pub fn may_wait(self) -> bool {
         self == Self::Sql

@@ -1,29 +1,32 @@
-//! Which release understands what.
+//! Protocol versions and the rules for rolling upgrades.
 //!
-//! Servers are replaced by a newer release one after the other. Meanwhile two releases speak with each
-//! other, and read what the other has written to their logs. So:
+//! During a rolling upgrade, two releases exchange packets and read each other's log entries.
+//! Therefore:
 //!
-//! * What a release has sent or written stays as it is: no field of it comes, goes or changes. What is new
-//!   is a new variant, at the end of its enum, and has the next [`Protocol`].
-//! * A peer is sent only what it understands; it says which protocol it speaks with its [`crate::Start`].
-//! * An entry that one server would not understand may be appended only once all of the configuration do.
-//!   A server that meets such an entry all the same, because an older release was put back, stops: to pass it
-//!   over would be to disagree with the others about what the configuration is.
+//! * A released encoding is frozen: no field is added, removed or changed. A new feature is a new
+//!   variant at the end of its enum, and requires the next [`Protocol`].
+//! * A peer is sent only packets that it understands. It announces its protocol version in its
+//!   [`crate::Start`].
+//! * A new kind of entry may be appended only when all servers in the configuration understand it.
+//!   A server that still meets an unknown entry, after a downgrade, stops: skipping the entry would
+//!   make its configuration diverge from the others'.
 
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// What a release speaks: whoever speaks a later one understands all the earlier ones too.
+/// A version of the node-to-node protocol. Each version includes all earlier ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Protocol(pub u16);
 
 impl Protocol {
-    /// The first one.
+    /// The initial version.
     pub const FIRST: Self = Self(1);
-    /// Who is out of the configuration and still needed is told of it: [`crate::wire::Packet::Document`].
+    /// The configuration is relayed to removed servers that shards still need:
+    /// [`crate::wire::Packet::Document`].
     pub const DOCUMENT: Self = Self(2);
-    /// Whoever comes back is told what it has promised to hold: [`crate::wire::Packet::Promised`].
+    /// A reconnecting node is sent the log positions that it has acknowledged:
+    /// [`crate::wire::Packet::Promised`].
     pub const PROMISED: Self = Self(3);
     /// Adds [`crate::configuration::Rejection::DefaultPassword`] and
     /// [`crate::wire::Packet::LocalPeers`].
@@ -38,7 +41,7 @@ impl Protocol {
     pub const BARRIER: Self = Self(4);
     /// Clusters with conflicting databases can merge: [`crate::wire::Packet::Merge`].
     pub const MERGE: Self = Self(4);
-    /// That of this release.
+    /// The version of this release.
     pub const NEWEST: Self = Self(4);
 }
 

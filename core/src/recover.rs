@@ -1,8 +1,9 @@
-//! `recover --unsafe`: one survivor of a lost quorum goes on alone, under a new cluster id.
+//! `recover --unsafe`: turns one survivor of a lost quorum into a single-server cluster with a new
+//! cluster ID.
 //!
-//! Unsafe because nobody can tell what the missing servers have acknowledged without this one.
-//! Everything in the survivor's log is kept, committed or not: what was acknowledged and reached
-//! this node is among it.
+//! This is unsafe because writes that only the missing servers acknowledged are lost. The
+//! survivor's whole log is kept, committed or not, so that every acknowledged write that reached it
+//! survives.
 
 use std::collections::BTreeMap;
 
@@ -14,60 +15,64 @@ use crate::ids::{ClusterId, Index, LogId, NodeId, Term};
 use crate::raft::{Entry, Membership, Payload, Snapshot};
 use crate::storage::{HardState, Recovered, RecoveredLog, StorageOp};
 
-/// How far the new cluster's terms begin behind those that the survivor knows. The servers that are
-/// given up may have been further: no entry of theirs must bear the name, index and term, of one of the
-/// new cluster's, for tokens and sessions of clients go by it.
+/// The gap between the survivor's last term and the new cluster's first. The abandoned servers may
+/// have reached later terms, and no new entry may share an index and term with one of theirs,
+/// because consistency tokens and sessions are identified that way.
 const TERMS_APART: u64 = 1 << 32;
 
-/// What a recovery keeps, for the operator to read before and after.
+/// The writes that perform a recovery, and a summary for the operator.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Recovery {
-    /// To be made durable, all or nothing.
+    /// The storage operations, to be persisted atomically.
     pub ops: Vec<StorageOp>,
-    /// The cluster that is given up.
+    /// The abandoned cluster.
     pub from: ClusterId,
     /// The new cluster.
     pub into: ClusterId,
-    /// The last entry of each log of the survivor: what is not in there is lost.
+    /// The last surviving entry of each log. Anything later is lost.
     pub last: Vec<(LogId, Index, Term)>,
-    /// How far the survivor knew its configuration log to be committed.
+    /// The survivor's commit index in the configuration log.
     pub commit: Index,
-    /// Who goes on.
+    /// The surviving node.
     pub survivor: NodeId,
-    /// The configuration as the survivor's log has it: who is given up is in there.
+    /// The last configuration in the survivor's log, which lists the abandoned servers.
     pub before: Configuration,
-    /// The configuration that the survivor goes on with.
+    /// The configuration of the new cluster.
     pub configuration: Configuration,
 }
 
-/// Why there is nothing to recover.
+/// Why a data directory cannot be recovered.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum RecoverError {
     /// The directory never belonged to a cluster.
-    #[error("this directory never belonged to a cluster: there is nothing to recover, start it")]
-    NoCluster,
-    /// No configuration in the log.
-    #[error("this directory holds no configuration: its node had not received it; recover another")]
-    NoConfiguration,
-    /// Part of the log is unreadable.
     #[error(
-        "part of the configuration log in this directory is unreadable: recover another server's. If there is \
-         none, start a new one with an empty directory, and `quorate restore` into it the copies that lie here \
-         under shards/: they are SQLite databases"
+        "nothing to recover: this data directory never belonged to a cluster; start the node \
+         normally"
+    )]
+    NoCluster,
+    /// The node never received the cluster configuration.
+    #[error("this data directory has no cluster configuration; recover another server instead")]
+    NoConfiguration,
+    /// The configuration log is corrupt.
+    #[error(
+        "the configuration log in this data directory is corrupt; recover another server instead. \
+         If there is none, start a new node with an empty directory and use `quorate restore` to \
+         load the SQLite databases under shards/ in this one"
     )]
     Damaged,
-    /// The node is not a server of the configuration that it holds.
-    #[error("this node is not a server of its cluster any more: {0}")]
+    /// The node is not a server in its own latest configuration.
+    #[error("this node is no longer a server of its cluster: {0}")]
     NotServer(#[from] Rejection),
 }
 
-/// What to write so that the node of this directory founds `into` with all it holds. `copies` says
-/// where the live copies of its shards stand, as far as they can be read: one may hold what its log
-/// does not reach, when the process ended between the record of a copy and the log's beginning behind
-/// it. Then the log begins behind the copy.
+/// Plans the recovery of a data directory as the new cluster `into`.
+///
+/// `copies` gives the position of each readable live copy. A copy can be ahead of its log if the
+/// process stopped between recording a new copy and resetting the log. The log is then reset to the
+/// copy's position.
 ///
 /// # Errors
-/// [`RecoverError`]: nothing can be recovered here.
+/// A [`RecoverError`] if this directory cannot be recovered.
 pub fn recover_unsafe(
     recovered: &Recovered,
     copies: &BTreeMap<LogId, Position>,
@@ -87,7 +92,7 @@ pub fn recover_unsafe(
         if let Payload::Data(data) = &entry.payload
             && let Some(command) = crate::node::decode_command(data)
         {
-            // What the document refused then, it refuses again.
+            // A command that was rejected originally is rejected again, so errors are expected.
             let _ = configuration::apply(&mut document, &command);
         }
     }
@@ -97,13 +102,13 @@ pub fn recover_unsafe(
     }
     let before = document.clone().ok_or(RecoverError::NoConfiguration)?;
     configuration::apply(&mut document, &ConfigCommand::Recover { cluster: into, survivor })?;
-    // Of a shard that was on its way to servers that are given up.
+    // Reclaim shards that were being moved to abandoned servers.
     let voting = recovered.logs.iter().filter(|(_, log)| membership(log).is_voter(survivor));
     voting.for_each(|(log, _)| configuration::take_over(&mut document, *log, survivor));
     let configuration = document.clone().ok_or(RecoverError::NoConfiguration)?;
     let ahead =
         |id: &LogId, log: &RecoveredLog| copies.get(id).filter(|copy| copy.index > log.end().0);
-    // What is kept of a log, be it in the copy alone.
+    // The last surviving position of a log, which may exist only in the copy.
     let reached = |id: &LogId, log: &RecoveredLog| {
         ahead(id, log).map_or(log.end(), |copy| (copy.index, copy.term))
     };
@@ -112,25 +117,27 @@ pub fn recover_unsafe(
     let index = index.next();
     let membership = Membership::founder(survivor, configuration.version);
     let data = postcard::to_allocvec(&document);
-    let data = data.unwrap_or_else(|e| unreachable!("a document encodes: {e}")).into();
+    let data = data.unwrap_or_else(|e| unreachable!("a configuration always encodes: {e}")).into();
     let mut identity = recovered.identity.clone();
     identity.cluster = Some(into);
     let id = LogId::CONFIGURATION;
-    // The identity first: should only part of this survive, then a node that speaks for the new
-    // cluster cannot decide yet. The other way round it would decide alone in the old one.
+    // Write the identity first. If only a prefix survives a crash, the node belongs to the new
+    // cluster but cannot commit yet. In the opposite order it could commit alone in the old
+    // cluster.
     let mut ops = vec![StorageOp::Identity(identity)];
     for (log, held) in &recovered.logs {
         let kept = configuration.shard_of(*log);
         let unbegun = held.entries.is_empty() && held.snapshot.index == Index::ZERO;
         let brought = |founding: &configuration::Founding| founding.origin.is_some();
         if unbegun && kept.is_some_and(|s| s.shard.founding.as_ref().is_some_and(brought)) {
-            continue; // What the survivor brings is not in its place yet: it begins the log with that.
+            continue; // The import is still pending, and will initialize the log.
         }
         if !kept.is_some_and(|shard| shard.shard.copies.contains_key(&survivor)) {
             continue;
         }
         let (index, term) = if held.damaged {
-            // What its copy does not hold either is lost.
+            // Restart the corrupt log from the copy, keeping only the readable entries that
+            // directly follow.
             let Some((copy, generation)) = copies.get(log).zip(held.copy) else { continue };
             ops.extend([
                 StorageOp::DropLog { log: *log },
@@ -166,7 +173,7 @@ pub fn recover_unsafe(
     Ok(Recovery { ops, from, into, last, commit, survivor, before, configuration })
 }
 
-/// The last that a log holds, be it committed or not.
+/// The latest membership in a log, whether or not it is committed.
 fn membership(log: &RecoveredLog) -> &Membership {
     let in_memory = log.entries.iter().rev().find_map(|entry| match &entry.payload {
         Payload::Membership(membership) => Some(membership),
@@ -176,12 +183,12 @@ fn membership(log: &RecoveredLog) -> &Membership {
     in_memory.or(on_disk).unwrap_or(&log.snapshot.membership)
 }
 
-/// The first term of the new cluster.
+/// The new cluster's first term, given the survivor's last.
 fn apart(known: Term) -> Term {
     Term(known.0.saturating_add(TERMS_APART))
 }
 
-/// What a damaged log holds behind the copy, up to the first entry that cannot be read.
+/// The entries of a corrupt log that follow the copy's position, up to the first gap.
 fn following(log: &RecoveredLog, copy: Position) -> Vec<Entry> {
     let readable = log.entries.iter().skip_while(|entry| entry.index <= copy.index);
     let next = (copy.index.next().0..).map(Index);
@@ -192,7 +199,7 @@ fn following(log: &RecoveredLog, copy: Position) -> Vec<Entry> {
         .collect()
 }
 
-/// Has a log begin behind what the copy holds.
+/// Resets a log to the copy's position.
 fn behind(
     log: LogId,
     copy: Position,
@@ -205,8 +212,8 @@ fn behind(
     StorageOp::Snapshot { log, snapshot, reset: true }
 }
 
-/// Makes the survivor the only voter of a shard's log, behind everything that the log holds: a next
-/// entry of a next term, committed with all before it.
+/// Makes the survivor the sole voter of a shard's log, by appending a membership entry in a new
+/// term and committing it with all earlier entries.
 fn alone(
     log: LogId,
     survivor: NodeId,

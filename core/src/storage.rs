@@ -1,8 +1,9 @@
-//! What a node keeps on disk, as operations that go out and as the state that comes back.
+//! A node's persistent state: the write operations that it emits, and the state that it recovers at
+//! startup.
 //!
-//! Operations are applied in the order they were handed out. A batch is durable when the adapter
-//! says [`crate::Input::Persisted`]; until then any *prefix* of the outstanding operations may
-//! survive a crash. Completions come in the order of the batches.
+//! Operations are applied in the order in which they were emitted. A batch is durable once the I/O
+//! layer reports [`crate::Input::Persisted`], and batches complete in order. A crash may preserve
+//! any *prefix* of the outstanding operations.
 
 use std::collections::BTreeMap;
 
@@ -11,26 +12,27 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{ClusterId, Generation, Index, LogId, NodeId, Start, Term};
 use crate::log_types::{Entry, LogRead, Membership, Payload, Snapshot, size_of_entry};
 
-/// Who the node is and what it has been: small, replaced whole.
+/// A node's identity and history. Always written as a whole.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Identity {
-    /// Made with the directory.
+    /// The node ID, generated with the data directory.
     pub node: NodeId,
-    /// The name under which it joined; `None` until it has chosen one.
+    /// The server name; `None` until one is chosen.
     pub name: Option<String>,
-    /// The cluster it belongs to; a node that has one never founds again.
+    /// The node's cluster. A node that has one never bootstraps another.
     pub cluster: Option<ClusterId>,
-    /// The cluster this machine left by a committed `Dissolve`, told to the one it joins.
+    /// The cluster that this machine left through a committed `Dissolve`. Reported when it joins
+    /// the next one.
     pub dissolved_from: Option<ClusterId>,
-    /// What this machine was called there, if it brings the databases of that cluster and has not come
-    /// to the one that waits for them.
+    /// The machine's node ID in the dissolved cluster, if it has databases to import and has not
+    /// yet joined the cluster that reserved their names.
     pub brings: Option<NodeId>,
-    /// Its starts, oldest first; at most [`Identity::STARTS_MAX`], the oldest fall out.
+    /// The latest incarnations, oldest first; at most [`Identity::STARTS_MAX`].
     pub starts: Vec<Start>,
 }
 
 impl Identity {
-    /// How many starts are remembered.
+    /// The number of incarnations to remember.
     pub const STARTS_MAX: usize = 4096;
 
     /// The identity of a new directory.
@@ -46,7 +48,8 @@ impl Identity {
         }
     }
 
-    /// Whether this directory knows of `start`. One older than all that are kept counts as known.
+    /// Whether `start` is an incarnation of this directory. One that is older than all remembered
+    /// incarnations is assumed to be.
     #[must_use]
     pub fn knows_start(&self, start: Start) -> bool {
         match self.starts.first() {
@@ -56,78 +59,77 @@ impl Identity {
     }
 }
 
-/// Term, vote and what is known to be committed in one log.
+/// The persistent Raft state of one log: term, vote and commit index.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct HardState {
-    /// The current term; never falls.
+    /// The current term, which never decreases.
     pub term: Term,
-    /// Who got this node's vote in `term`; never changes within a term once set.
+    /// The node voted for in `term`. Once set, it does not change within the term.
     pub vote: Option<NodeId>,
-    /// A lower bound of the commit index. Written along with other things, never for its own sake.
+    /// A lower bound on the commit index. Normally written only together with other changes.
     pub commit: Index,
 }
 
-/// One durable change.
+/// One change to the persistent state.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum StorageOp {
     /// Replaces the identity.
     Identity(Identity),
-    /// The last start of a peer that this node has acknowledged.
+    /// Records the latest incarnation of a peer that this node has acknowledged.
     PeerStart {
-        /// Whose.
+        /// The peer.
         peer: NodeId,
-        /// Which.
+        /// Its incarnation.
         start: Start,
     },
     /// Replaces a log's hard state.
     HardState {
-        /// Which log.
+        /// The log.
         log: LogId,
-        /// Its new state.
+        /// The new hard state.
         state: HardState,
     },
-    /// Writes entries with consecutive indexes; those already at or after the first index are
-    /// replaced (truncated), so the last entry given is the log's last.
+    /// Appends consecutive entries, after truncating any existing entries from the first new index
+    /// onwards.
     Append {
-        /// Which log.
+        /// The log.
         log: LogId,
-        /// At least one.
+        /// The entries; at least one.
         entries: Vec<Entry>,
     },
-    /// Drops the entries at and after `from`.
+    /// Removes the entries from `from` onwards.
     Truncate {
-        /// Which log.
+        /// The log.
         log: LogId,
-        /// The first index that goes.
+        /// The first index to remove.
         from: Index,
     },
-    /// The log now begins behind this snapshot. Entries up to its index go; those after it stay,
-    /// unless `reset`, when they go too (a snapshot that came from the leader over a diverged log).
+    /// Stores a snapshot and removes the entries up to its index.
     Snapshot {
-        /// Which log.
+        /// The log.
         log: LogId,
-        /// The state up to its index.
+        /// The snapshot.
         snapshot: Snapshot,
-        /// Whether the entries after the snapshot go too.
+        /// Whether to remove the later entries too, because the log has diverged from the snapshot.
         reset: bool,
     },
-    /// The live copy of a log's content is this one from here on. Only what this names is ever
-    /// opened, and what it names is never made anew.
+    /// Records a shard's live copy. Only the recorded generation is ever opened, and it is never
+    /// recreated if it is missing.
     Copy {
-        /// Of which log.
+        /// The shard's log.
         log: LogId,
-        /// Which directory.
+        /// The copy's directory.
         generation: Generation,
     },
-    /// Forgets a log whole.
+    /// Deletes a log and all of its state.
     DropLog {
-        /// Which log.
+        /// The log.
         log: LogId,
     },
 }
 
 impl StorageOp {
-    /// The log that it is about; `None` if it is about the node.
+    /// The log that the operation affects; `None` for node-level state.
     #[must_use]
     pub fn log(&self) -> Option<LogId> {
         match self {
@@ -142,46 +144,46 @@ impl StorageOp {
     }
 }
 
-/// What a log holds after a restart.
+/// The state of one log, as recovered at startup.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct RecoveredLog {
-    /// Term, vote, commit.
+    /// Term, vote and commit index.
     pub hard_state: HardState,
-    /// The state that the entries build on; index 0 if there is none.
+    /// The snapshot at which the log starts; its index is 0 if there is none.
     pub snapshot: Snapshot,
-    /// What is known of the entries that lie between the snapshot and `entries`, on the disk only.
+    /// Metadata of the entries between the snapshot and `entries`, which were not loaded.
     pub on_disk: OnDisk,
-    /// The last entries, consecutive: all after the snapshot, unless `on_disk` tells of some. At least
-    /// the last one, if there is any.
+    /// The most recent entries, consecutive. Includes at least the last entry, if there is one.
     pub entries: Vec<Entry>,
-    /// The live copy of the content; `None` if none was ever whole, or the log needs none.
+    /// The live copy; `None` if none was ever completed or the log has no copy.
     pub copy: Option<Generation>,
-    /// True when durable entries are known or suspected to be unreadable (a failed checksum that
-    /// is not a torn last write). The node must then abstain: it may have acknowledged what is lost.
+    /// Whether durable entries are known or suspected to be corrupt, as shown by a checksum failure
+    /// that is not a torn final write. The node must then abstain, because it may have acknowledged
+    /// the lost entries.
     pub damaged: bool,
 }
 
-/// What is known of entries whose payloads are not in memory.
+/// Metadata of entries whose payloads are only on disk.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct OnDisk {
-    /// The first index of each run of entries of one term, oldest first, the first that of the first
-    /// entry. The last run may reach into the entries that are in memory.
+    /// The first index of each run of entries with the same term, oldest first. The last run may
+    /// continue into the entries in memory.
     pub runs: Vec<(Index, Term)>,
-    /// The memberships among them.
+    /// The membership entries among them.
     pub memberships: Vec<(Index, Membership)>,
-    /// What they take, in bytes, roughly.
+    /// Their approximate total size.
     pub bytes: u64,
 }
 
-/// So many logs of a node may each keep all of their window.
+/// Up to this many logs on a node each get a full window.
 const WINDOWS: usize = 64;
 
-/// How many entries of a log are kept in memory, the newest first.
+/// Limits on the recent entries that a log keeps in memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Window {
-    /// So many at most.
+    /// Maximum number of entries.
     pub entries_max: usize,
-    /// With so many bytes at most, together.
+    /// Maximum total size in bytes.
     pub bytes_max: usize,
 }
 
@@ -192,10 +194,10 @@ impl Default for Window {
 }
 
 impl Window {
-    /// Everything.
+    /// Keeps all entries in memory.
     pub const WHOLE: Self = Self { entries_max: usize::MAX, bytes_max: usize::MAX };
 
-    /// Each log's share where a node holds so many: beyond 64 they keep no more together than 64 do.
+    /// The window of each of `logs` logs on one node. The total never exceeds 64 full windows.
     #[must_use]
     pub fn shared_by(self, logs: usize) -> Self {
         let parts = logs.div_ceil(WINDOWS).max(1);
@@ -204,15 +206,15 @@ impl Window {
 }
 
 impl RecoveredLog {
-    /// The index and the term of its last entry, or of the one that it begins behind.
+    /// The index and term of the last entry, or of the snapshot if there are no entries.
     #[must_use]
     pub fn end(&self) -> (Index, Term) {
         let snapshot = (self.snapshot.index, self.snapshot.term);
         self.entries.last().map_or(snapshot, |entry| (entry.index, entry.term))
     }
 
-    /// The answer to a question for entries of this log, if it is whole: the reference meaning, used
-    /// by the simulator's disk and by tests.
+    /// Serves a [`LogRead`] from a fully loaded log. This is the reference implementation, used by
+    /// the simulator's disk and by tests.
     #[must_use]
     pub fn read(&self, read: LogRead) -> Vec<Entry> {
         let asked = self.entries.iter().filter(|e| (read.from..read.to).contains(&e.index));
@@ -225,8 +227,8 @@ impl RecoveredLog {
         fit.cloned().collect()
     }
 
-    /// The same log with only the newest entries in memory. What may not be committed stays whatever
-    /// its size, and so does the last entry.
+    /// Unloads the entries that do not fit in `window`. Entries that may be uncommitted always
+    /// stay, as does the last entry.
     #[must_use]
     pub fn within(mut self, window: Window) -> Self {
         let commit = self.hard_state.commit;
@@ -245,7 +247,7 @@ impl RecoveredLog {
 }
 
 impl OnDisk {
-    /// One entry more that is not in memory.
+    /// Adds the metadata of an unloaded entry.
     fn note(&mut self, entry: &Entry) {
         if self.runs.last().is_none_or(|(_, term)| *term != entry.term) {
             self.runs.push((entry.index, entry.term));
@@ -257,25 +259,25 @@ impl OnDisk {
     }
 }
 
-/// What the whole directory holds after a restart.
+/// The state of a data directory, as recovered at startup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Recovered {
-    /// Who the node is.
+    /// The node's identity.
     pub identity: Identity,
-    /// The last start acknowledged of each peer.
+    /// The latest acknowledged incarnation of each peer.
     pub peer_starts: BTreeMap<NodeId, Start>,
-    /// Each log.
+    /// The state of each log.
     pub logs: BTreeMap<LogId, RecoveredLog>,
 }
 
 impl Recovered {
-    /// A directory that has just been made.
+    /// The state of a new data directory.
     #[must_use]
     pub fn fresh(node: NodeId) -> Self {
         Self { identity: Identity::new(node), peer_starts: BTreeMap::new(), logs: BTreeMap::new() }
     }
 
-    /// A directory that has just been made in the place of one whose cluster `from` has dissolved.
+    /// The state of a new data directory that replaces one of the dissolved cluster `from`.
     #[must_use]
     pub fn after_dissolve(node: NodeId, from: ClusterId) -> Self {
         let mut recovered = Self::fresh(node);
@@ -283,15 +285,15 @@ impl Recovered {
         recovered
     }
 
-    /// The same, and it brings the databases that the node `was` held.
+    /// Marks the databases of the former node `was` for import.
     #[must_use]
     pub fn bringing(mut self, was: NodeId) -> Self {
         self.identity.brings = Some(was);
         self
     }
 
-    /// Applies one operation: the reference meaning of [`StorageOp`], used by the simulator's disk
-    /// and by the tests of the real store.
+    /// Applies one operation. This is the reference semantics of [`StorageOp`], used by the
+    /// simulator's disk and by the tests of the real store.
     pub fn apply(&mut self, op: &StorageOp) {
         match op {
             StorageOp::Identity(identity) => self.identity = identity.clone(),

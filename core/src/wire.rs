@@ -1,9 +1,8 @@
-//! The one codec for bytes that come from outside: packets on links and datagrams.
+//! Node-to-node packets and discovery datagrams, and their codec.
 //!
-//! Every length is bounded before anything is allocated for it: a packet cannot be longer than
-//! [`PACKET_BYTES_MAX`], a datagram not longer than [`DATAGRAM_BYTES_MAX`], and the decoder never
-//! reserves more than the bytes it was given can hold. What does not decode to the last byte is
-//! refused whole.
+//! Decoding is safe on untrusted input. A packet is limited to [`PACKET_BYTES_MAX`] and a datagram
+//! to [`DATAGRAM_BYTES_MAX`], and the decoder never reserves more elements than the input could
+//! contain. Input with trailing bytes is rejected.
 
 mod kind;
 mod merge;
@@ -28,150 +27,151 @@ use crate::raft::{Body, Message, Promise, size_of_entry};
 use crate::shard::{Hashed, Mark, Reply, SqlKind};
 pub use merge::{ClusterSummary, Content, DatabaseSummary, MergeMessage, MergeMode};
 
-/// The longest packet on a link, in bytes.
+/// Maximum packet size, in bytes.
 pub const PACKET_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// What nearly all packets fit in, the entries of a log apart.
+/// Initial encoding buffer size. Enough for nearly all packets, not counting log entries.
 const PACKET_BYTES_USUAL: usize = 256;
-/// The longest datagram, in bytes: fits one unfragmented Ethernet frame.
+/// Maximum datagram size, in bytes. Fits in one Ethernet frame.
 pub const DATAGRAM_BYTES_MAX: usize = 1200;
-/// The first bytes of every datagram; the last is the version of its format.
+/// The prefix of every datagram. The last byte is the format version.
 pub const DATAGRAM_MAGIC: [u8; 4] = *b"QRT\x01";
-/// The most entries in one [`Heard`] report.
+/// Maximum number of [`Heard`] records in one packet.
 pub const HEARD_MAX: usize = 256;
 
-/// The most messages in one [`Packet::Logs`], and the most logs in one [`Packet::Promised`].
+/// Maximum number of messages in a [`Packet::Logs`], and of logs in a [`Packet::Promised`].
 pub const LOGS_MAX: usize = 256;
 
-/// The most reports in one [`Packet::Copies`].
+/// Maximum number of reports in a [`Packet::Copies`].
 pub const COPIES_MAX: usize = 256;
 
-/// The most reports in one [`Packet::SqliteVersions`].
+/// Maximum number of reports in a [`Packet::SqliteVersions`].
 pub const VERSIONS_MAX: usize = 256;
 
-/// What is sent on an authenticated link. The sender's [`NodeId`] is known from the handshake.
+/// A message on an authenticated link. The sender's [`NodeId`] is known from the handshake.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Packet {
     /// The first packet in each direction.
     Hello(Hello),
-    /// The sender has durably remembered the receiver's start: from here on it listens to it.
+    /// The sender has durably recorded the receiver's incarnation, and now accepts its packets.
     Welcome {
-        /// The start that is remembered.
+        /// The recorded incarnation.
         start: Start,
     },
-    /// By what the receiver remembers, the sender has found its own directory to be an old copy or
-    /// a second one. It stops after this.
+    /// The sender has found, from the receiver's records, that its own data directory was restored
+    /// or cloned. It stops after this packet.
     Stale(StaleReason),
-    /// What the sender is now; sent after the hello and whenever it changes.
+    /// The sender's status. Sent after the hello and on every change.
     Info(Info),
-    /// A message of a log.
+    /// A Raft message.
     Raft {
-        /// Of which cluster; another cluster's is dropped.
+        /// The sender's cluster. The packet is dropped if the receiver's differs.
         cluster: ClusterId,
-        /// Of which log.
+        /// The log.
         log: LogId,
         /// The message.
         message: Message,
     },
-    /// The sender is alive, and these are the nodes it has heard from.
+    /// A keepalive, which also reports the nodes that the sender has heard from.
     Alive {
-        /// Whom it has heard from, and how long ago; at most [`HEARD_MAX`].
+        /// At most [`HEARD_MAX`] records.
         heard: Vec<Heard>,
     },
-    /// A question to the coordinator; answered once, or not at all if the link is lost.
+    /// A request to the coordinator. Gets one response, unless the link is lost.
     Request {
-        /// Repeated in the answer.
+        /// Echoed in the response.
         id: u64,
-        /// What is asked.
+        /// The request.
         request: Request,
     },
-    /// The answer.
+    /// The response to a [`Packet::Request`].
     Response {
-        /// Of the request.
+        /// The request's ID.
         id: u64,
-        /// What it says.
+        /// The response.
         response: Response,
     },
-    /// Small messages of several logs, in order: what many shards have to say at one time.
+    /// Small Raft messages of several logs, coalesced in order.
     Logs {
-        /// Of which cluster; another cluster's are dropped.
+        /// The sender's cluster. The packet is dropped if the receiver's differs.
         cluster: ClusterId,
         /// At most [`LOGS_MAX`].
         messages: Vec<(LogId, Message)>,
     },
-    /// A transaction for the receiver's copy of a shard; answered once, or not at all if the link is
+    /// A transaction for the receiver's copy of a shard. Gets one response, unless the link is
     /// lost.
     Sql {
-        /// Repeated in the answer.
+        /// Echoed in the response.
         id: u64,
         /// The shard's log.
         log: LogId,
-        /// What to run.
+        /// The statements to run.
         transaction: Transaction,
-        /// Whether it may write, or what it must have seen.
+        /// The operation, including a read's consistency level.
         kind: SqlKind,
-        /// How long the asker still waits, in milliseconds.
+        /// The request's remaining time, in milliseconds.
         timeout_ms: u32,
     },
-    /// A full copy on its way.
+    /// A message of a snapshot transfer.
     Copy {
-        /// Of which cluster; another cluster's is dropped.
+        /// The sender's cluster. The packet is dropped if the receiver's differs.
         cluster: ClusterId,
         /// The shard's log.
         log: LogId,
-        /// What it says.
+        /// The message.
         message: CopyMessage,
     },
-    /// What the sender's own copies are, those of which there is news.
+    /// Status updates for the sender's copies.
     Copies {
-        /// Of which cluster; another cluster's are dropped.
+        /// The sender's cluster. The packet is dropped if the receiver's differs.
         cluster: ClusterId,
         /// By log; at most [`COPIES_MAX`].
         copies: Vec<(LogId, CopyReport)>,
     },
-    /// The answer.
+    /// The response to a [`Packet::Sql`].
     SqlReply {
-        /// Of the request.
+        /// The request's ID.
         id: u64,
-        /// What came of it.
+        /// The result.
         reply: Reply,
     },
-    /// The sender compares copies of a shard: what is the receiver's at this mark, which it will
-    /// find in the shard's log? Answered at most once.
+    /// Requests the content hash of the receiver's copy at a verification mark that will appear in
+    /// the shard's log. Gets at most one response.
     Verify {
         /// The shard's log.
         log: LogId,
-        /// The mark.
+        /// The verification mark.
         mark: Mark,
-        /// How long the answer is waited for, in milliseconds.
+        /// How long the sender waits for the response, in milliseconds.
         timeout_ms: u32,
     },
-    /// The answer.
+    /// The response to a [`Packet::Verify`].
     Verified {
         /// The shard's log.
         log: LogId,
-        /// The mark.
+        /// The verification mark.
         mark: Mark,
-        /// What the sender's copy is there.
+        /// The hash of the sender's copy at the mark, or why there is none.
         hashed: Hashed,
     },
-    /// What has the receiver measured? Answered at most once.
+    /// Requests the receiver's statistics. Gets at most one response.
     Measure {
-        /// Repeated in the answer.
+        /// Echoed in the response.
         id: u64,
     },
-    /// The answer.
+    /// The response to a [`Packet::Measure`].
     Measured {
-        /// Of the question.
+        /// The request's ID.
         id: u64,
-        /// What the sender has measured.
+        /// The sender's statistics.
         measures: Box<Measures>,
     },
-    /// The sender's document, for a server of its cluster that is not in it any more: shards may need it.
+    /// The sender's cluster configuration, relayed to a removed server that shards may still need.
     Document(Box<Configuration>),
-    /// What the receiver has acknowledged and is committed, in logs that the sender leads or has led since its
-    /// start. It comes before the [`Packet::Welcome`]. A receiver that holds less has lost it.
+    /// The committed positions that the receiver has acknowledged, in logs that the sender has led
+    /// since it started. Precedes [`Packet::Welcome`]. A receiver whose logs end earlier has lost
+    /// data.
     Promised {
-        /// Of which cluster.
+        /// The sender's cluster.
         cluster: ClusterId,
         /// By log; at most [`LOGS_MAX`].
         logs: Vec<(LogId, Promise)>,
@@ -216,7 +216,7 @@ pub enum BarrierScope {
     },
 }
 
-/// The SQLite version that a server ran at one of its starts.
+/// The SQLite version of one incarnation of a server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct VersionReport {
     /// The server.
@@ -227,12 +227,12 @@ pub struct VersionReport {
     pub version: SqliteVersion,
 }
 
-/// How long ago the sender heard from a node.
+/// When the sender last heard from a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Heard {
-    /// From whom.
+    /// The node.
     pub node: NodeId,
-    /// How long ago, in milliseconds.
+    /// Time since the last contact, in milliseconds.
     pub age_ms: u32,
 }
 
@@ -241,31 +241,33 @@ pub struct Heard {
 pub struct Hello {
     /// The sender's name.
     pub name: String,
-    /// This start of the sender: already durable.
+    /// The sender's current incarnation, which is already durable.
     pub start: Start,
-    /// Its last starts, oldest first, this one included; at most [`Hello::RECENT_MAX`]. A receiver
-    /// that knows of another one in their place is met by a restored or cloned directory.
+    /// The sender's latest incarnations, oldest first and including the current one; at most
+    /// [`Hello::RECENT_MAX`]. If the receiver remembers a conflicting one, the sender's data
+    /// directory was restored or cloned.
     pub recent: Vec<Start>,
-    /// The last start of the *receiver* that the sender knows of, or one that the receiver's hello
-    /// contradicts. A receiver whose directory does not know it is a restored or cloned one.
+    /// The latest incarnation of the *receiver* that the sender knows, or one that the receiver's
+    /// hello contradicts. If the receiver does not recognize it, its data directory was restored or
+    /// cloned.
     pub remembered: Option<Start>,
-    /// The end of the sender's configuration log.
+    /// The last index of the sender's configuration log.
     pub last_index: Index,
     /// The sender's term in the configuration log.
     pub term: Term,
-    /// What the sender knows the receiver to have acknowledged in the configuration log of this
-    /// cluster. A receiver whose log of that cluster ends below has lost what it promised.
+    /// The position that the receiver has acknowledged in the configuration log. If its log ends
+    /// earlier, it has lost data.
     pub acknowledged: Option<Acknowledged>,
-    /// Where the sender is reached.
+    /// The sender's addresses.
     pub addresses: Addresses,
 }
 
 impl Hello {
-    /// How many starts a hello names. Of older ones only the sender itself can tell.
+    /// Maximum number of incarnations in a hello. Only the sender itself can check older ones.
     pub const RECENT_MAX: usize = 32;
 
-    /// Whether the sender cannot have been through `start`: one of its later starts is known here,
-    /// or another one was in its place.
+    /// Whether the sender's history rules out `start`: it falls in or after the listed range, but
+    /// is not listed.
     #[must_use]
     pub fn contradicts(&self, start: Start) -> bool {
         let oldest = self.recent.first().unwrap_or(&self.start);
@@ -273,108 +275,110 @@ impl Hello {
     }
 }
 
-/// What a leader knows of a member's log. Within one term a log never gets shorter than what it
-/// acknowledged; in a later term it may.
+/// A member's acknowledged position, as known to its leader. Within the same term the member's log
+/// never shrinks below it; a later term may truncate it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Acknowledged {
-    /// Of which cluster.
+    /// The leader's cluster.
     pub cluster: ClusterId,
-    /// The leader's term, in which it was acknowledged.
+    /// The term of the acknowledgement.
     pub term: Term,
-    /// The member has said that its log agrees with the leader's up to here, durably.
+    /// The member's match index.
     pub index: Index,
 }
 
-/// How a restored or cloned directory gave itself away.
+/// The evidence that a data directory was restored from a backup or cloned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, Error)]
 pub enum StaleReason {
-    /// The peer remembers a start that the directory does not know.
-    #[error("a peer remembers start {} of this node, which this directory does not know of", .0.number)]
+    /// A peer remembers an incarnation that the directory does not.
+    #[error("a peer remembers incarnation {} of this node, but the data directory has no record of it", .0.number)]
     UnknownStart(Start),
-    /// The log ends below what the node acknowledged.
+    /// The log ends before an index that the node has acknowledged.
     #[error(
-        "this node acknowledged a log up to {acknowledged}, but the directory's ends at {held}"
+        "this node acknowledged log entries up to {acknowledged}, but the log in its data \
+         directory ends at {held}"
     )]
     LogShrank {
-        /// What it once promised to hold.
+        /// The acknowledged index.
         acknowledged: Index,
-        /// What it holds.
+        /// The log's last index.
         held: Index,
     },
 }
 
-/// What a node is at the moment.
+/// A node's status, as sent to one peer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Info {
-    /// Its cluster, once durable.
+    /// The sender's cluster, once that is durable.
     pub cluster: Option<ClusterId>,
-    /// Whether it is looking for a cluster and would found one or join one.
+    /// Whether the sender is looking for a cluster to join or bootstrap.
     pub seeking: bool,
-    /// The version of the configuration it has applied.
+    /// The sender's applied configuration version.
     pub version: ConfigVersion,
-    /// How many servers that configuration has.
+    /// The number of servers in that configuration.
     pub servers: u32,
-    /// How many databases it has, or keeps the names of.
+    /// The number of databases in that configuration, including reserved names.
     pub databases: u32,
-    /// Whom it takes for the coordinator, and where that is.
+    /// The coordinator and its address, as known to the sender.
     pub coordinator: Option<(NodeId, SocketAddr)>,
-    /// Whether the *receiver* is a server of that configuration.
+    /// Whether the *receiver* is a server in that configuration.
     pub you_are_member: bool,
-    /// Whether an operator took the receiver out of it.
+    /// Whether an operator removed the receiver from that configuration.
     pub you_were_removed: bool,
-    /// Logs that the sender leads and whose committed membership does without the receiver, a server of
-    /// its cluster that the configuration does not list any more.
+    /// If the receiver is no longer in the configuration: the logs that the sender leads whose
+    /// committed membership no longer includes it.
     pub released: BTreeSet<LogId>,
-    /// The sender is stopping in good order: it is not to be brought back.
+    /// Whether the sender is shutting down gracefully, and so must not be added back.
     pub leaving: bool,
-    /// What the sender's configuration says of the receiver's cluster, if that is another one.
+    /// The merge status of the receiver's cluster in the sender's configuration, if the clusters
+    /// differ.
     pub your_cluster: Option<Absorption>,
-    /// Whether the sender's log is unreadable in part, so that it takes no part.
+    /// Whether the sender abstains because its log is corrupt.
     pub damaged: bool,
-    /// Why the receiver's cluster does not take in the databases of the sender's.
+    /// Why the receiver's cluster refuses to import the sender's databases.
     pub clash: Option<Rejection>,
 }
 
-/// A question to the coordinator.
+/// A request to the coordinator.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// Let me in.
+    /// Asks to join the cluster.
     Join {
-        /// Under which name.
+        /// The sender's name.
         name: String,
-        /// Where the sender is.
+        /// The sender's addresses.
         addresses: Addresses,
-        /// The cluster it left by a committed `Dissolve`.
+        /// The cluster that the sender left through a committed `Dissolve`.
         dissolved_from: Option<ClusterId>,
-        /// What it was called there, if it brings the databases of that cluster.
+        /// The sender's node ID in that cluster, if it has databases to import.
         brings: Option<NodeId>,
     },
-    /// The sender's cluster of one server would bring its databases: keep their names.
+    /// Asks to reserve database names for an import from the sender's single-server cluster.
     Bring {
         /// The sender's cluster.
         cluster: ClusterId,
-        /// What it brings; at most [`Configuration::DATABASES_MAX`] databases.
+        /// The databases to import; at most [`Configuration::DATABASES_MAX`].
         bringing: Box<Bringing>,
     },
-    /// It will not bring them.
+    /// Cancels an import reservation.
     Unbring {
         /// The sender's cluster.
         cluster: ClusterId,
-        /// Which question this is.
+        /// The attempt number, which orders reservations and cancellations.
         attempt: Attempt,
     },
-    /// The sender is stopping.
+    /// The sender is shutting down.
     Leave,
-    /// A change of the configuration that an operator asked for on the sender's node.
+    /// A configuration change that an operator submitted on the sender.
     Change(ConfigCommand),
-    /// The sender's cluster has committed `Absorb` of the receiver's: dissolve.
+    /// Asks the receiver's cluster to dissolve, because the sender's has committed `Absorb` for it.
     Dissolve {
         /// The sender's cluster.
         into: ClusterId,
-        /// Where its servers are; at most 16.
+        /// Addresses of that cluster's servers; at most 16.
         addresses: Vec<SocketAddr>,
     },
-    /// As `Bring`, from a server that gives way regardless of cluster sizes and ids.
+    /// Like `Bring`, but from a server that yields regardless of cluster sizes and IDs.
     GiveWay {
         /// The sender's cluster.
         cluster: ClusterId,
@@ -383,66 +387,66 @@ pub enum Request {
     },
 }
 
-/// The answer to a [`Request`].
+/// The response to a [`Request`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Response {
-    /// Committed. The document now has this version.
+    /// The request was committed.
     Done {
-        /// Of which cluster.
+        /// The coordinator's cluster.
         cluster: ClusterId,
-        /// The version.
+        /// The resulting configuration version.
         version: ConfigVersion,
     },
-    /// Not the coordinator: ask there, or later if nobody is.
+    /// The receiver is not the coordinator. Retry there, or later if there is none.
     NotCoordinator {
-        /// Who is, and where.
+        /// The coordinator and its address, if known.
         coordinator: Option<(NodeId, SocketAddr)>,
     },
-    /// Refused for good reason.
+    /// The request was rejected.
     Refused(Rejection),
-    /// Lost its office before the outcome was known: ask again.
+    /// The coordinator lost leadership before the outcome was known. Retry the request.
     Unknown,
 }
 
-/// What is multicast: an untrusted hint.
+/// A multicast discovery datagram. It is unauthenticated, and only a hint.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Announce {
     /// A hash of the group name (never of the password).
     pub group: u64,
     /// The sender.
     pub node: NodeId,
-    /// Its cluster, once durable.
+    /// The sender's cluster, once that is durable.
     pub cluster: Option<ClusterId>,
-    /// Where it listens for nodes. An unspecified IP means: the address the datagram came from.
+    /// The sender's node address. An unspecified IP stands for the datagram's source address.
     pub address: SocketAddr,
-    /// The sender wants members to announce themselves now.
+    /// Whether the sender asks cluster members to announce themselves now.
     pub seeking: bool,
 }
 
-/// Why bytes were dropped.
+/// Why a packet or datagram was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum WireError {
-    /// Longer than allowed.
-    #[error("longer than allowed")]
+    /// The input exceeds the size limit.
+    #[error("message exceeds the size limit")]
     TooLong,
-    /// Another protocol, or another version of this one.
-    #[error("not of this protocol or version")]
+    /// The input belongs to another protocol or version.
+    #[error("unknown protocol or version")]
     Foreign,
-    /// Does not decode.
+    /// The input cannot be decoded.
     #[error("malformed")]
     Malformed,
-    /// A list in it is longer than its bound.
-    #[error("a list in it is longer than allowed")]
+    /// A list in the message exceeds its limit.
+    #[error("a list in the message exceeds its length limit")]
     Bound,
 }
 
 /// Encodes a packet.
 ///
 /// # Panics
-/// Never for values that core builds: the encoder writes to memory and knows every type.
+/// Never in practice: encoding to memory cannot fail for these types.
 #[must_use]
 pub fn encode_packet(packet: &Packet) -> Vec<u8> {
-    // Room for the bulk of it: growing would copy it several times.
+    // Preallocate for the entries, to avoid copying them as the buffer grows.
     let entries = match packet {
         Packet::Raft { message: Message { body: Body::Append { entries, .. }, .. }, .. } => {
             entries.iter().map(size_of_entry).sum()
@@ -453,10 +457,10 @@ pub fn encode_packet(packet: &Packet) -> Vec<u8> {
         .unwrap_or_else(|e| unreachable!("a packet always encodes: {e}"))
 }
 
-/// Decodes a packet, to the last byte.
+/// Decodes a packet that occupies all of `bytes`.
 ///
 /// # Errors
-/// [`WireError`]: drop the bytes, count them, and close the link they came on.
+/// A [`WireError`] if the input is invalid. The caller should count it and close the link.
 pub fn decode_packet(bytes: &[u8]) -> Result<Packet, WireError> {
     if bytes.len() > PACKET_BYTES_MAX {
         return Err(WireError::TooLong);
@@ -487,10 +491,10 @@ pub fn decode_packet(bytes: &[u8]) -> Result<Packet, WireError> {
     if fits { Ok(packet) } else { Err(WireError::Bound) }
 }
 
-/// Encodes an announcement with its magic.
+/// Encodes an announcement, prefixed with [`DATAGRAM_MAGIC`].
 ///
 /// # Panics
-/// Never: see [`encode_packet`].
+/// Never in practice: see [`encode_packet`].
 #[must_use]
 pub fn encode_announce(announce: &Announce) -> Vec<u8> {
     let mut bytes = DATAGRAM_MAGIC.to_vec();
@@ -504,7 +508,7 @@ pub fn encode_announce(announce: &Announce) -> Vec<u8> {
 /// Decodes an announcement.
 ///
 /// # Errors
-/// [`WireError`]: drop the datagram and count it.
+/// A [`WireError`] if the input is invalid. The caller should count and drop the datagram.
 pub fn decode_announce(bytes: &[u8]) -> Result<Announce, WireError> {
     if bytes.len() > DATAGRAM_BYTES_MAX {
         return Err(WireError::TooLong);
@@ -514,8 +518,8 @@ pub fn decode_announce(bytes: &[u8]) -> Result<Announce, WireError> {
     if rest.is_empty() { Ok(announce) } else { Err(WireError::Malformed) }
 }
 
-/// The hash of a group name that goes into announcements: 64-bit FNV-1a. It tells groups apart on
-/// one wire; it protects nothing, the handshake does.
+/// The 64-bit FNV-1a hash of a group name, used in announcements. It only separates groups on one
+/// network; authentication is done by the handshake.
 #[must_use]
 pub fn group_hash(group: &str) -> u64 {
     group.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {

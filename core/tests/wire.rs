@@ -1,4 +1,4 @@
-//! Bytes from outside: whatever they are, the decoder answers and allocates no more than they hold.
+//! Codec tests: decoding any input terminates without a panic or excessive allocation.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -94,7 +94,7 @@ fn measures() -> Measures {
     }
 }
 
-/// A message of a log, of each kind.
+/// One Raft message of each type.
 fn bodies() -> Vec<Body> {
     let (index, term, last_index, last_term) = (Index(200), Term(3), Index(1 << 40), Term(300));
     let snapshot = Snapshot { index, term, ..Snapshot::default() };
@@ -124,11 +124,11 @@ fn document() -> Configuration {
         defaults: Box::default(),
     };
     let mut document = None;
-    configuration::apply(&mut document, &found).expect("it is in order");
-    document.expect("it is founded")
+    configuration::apply(&mut document, &found).expect("the bootstrap command is valid");
+    document.expect("the cluster is bootstrapped")
 }
 
-/// One packet of each sort that is not among the samples.
+/// One packet of each type that `samples` does not cover.
 fn others() -> Vec<Packet> {
     let (cluster, log, id) = (ClusterId(u128::MAX), LogId(u64::MAX), 1 << 50);
     let mark = Mark { term: Term(1), number: 1 };
@@ -168,7 +168,7 @@ fn others() -> Vec<Packet> {
 }
 
 #[test]
-fn the_kind_of_a_packet_is_told_from_its_first_bytes() {
+fn packet_kind_is_derived_from_the_first_bytes() {
     let mut kinds = BTreeSet::new();
     for packet in samples().into_iter().chain(others()) {
         let bytes = encode_packet(&packet);
@@ -179,7 +179,8 @@ fn the_kind_of_a_packet_is_told_from_its_first_bytes() {
         assert_eq!(kind as usize, number, "{kind:?}");
         assert!(kinds.contains(&kind) || kind == PacketKind::Unknown, "no packet is {kind:?}");
     }
-    // Nothing, no number of a packet, a number that does not end, an unknown message of a log.
+    // Empty input, an unknown packet type, truncated and endless varints, and an unknown Raft
+    // message type.
     let endless = [&[4][..], &[0xff; 40]].concat();
     for bytes in [&[][..], &[99], &[4], &endless, &[4, 1, 1, 1, 99]] {
         assert_eq!(PacketKind::of(bytes), PacketKind::Unknown, "{bytes:?}");
@@ -187,7 +188,7 @@ fn the_kind_of_a_packet_is_told_from_its_first_bytes() {
 }
 
 #[test]
-fn measures_beyond_their_bounds_are_refused() {
+fn oversized_statistics_are_rejected() {
     let refused = |measures: Measures| {
         let bytes = encode_packet(&Packet::Measured { id: 1, measures: Box::new(measures) });
         decode_packet(&bytes) == Err(WireError::Bound)
@@ -208,14 +209,14 @@ fn measures_beyond_their_bounds_are_refused() {
 }
 
 #[test]
-fn every_packet_comes_back_as_it_was() {
+fn packets_round_trip() {
     for packet in samples() {
         assert_eq!(decode_packet(&encode_packet(&packet)), Ok(packet));
     }
 }
 
 #[test]
-fn a_truncated_packet_is_refused_at_every_length() {
+fn truncated_packet_is_rejected_at_every_length() {
     for packet in samples() {
         let bytes = encode_packet(&packet);
         for length in 0..bytes.len() {
@@ -225,41 +226,41 @@ fn a_truncated_packet_is_refused_at_every_length() {
 }
 
 #[test]
-fn a_packet_with_something_behind_it_is_refused() {
+fn trailing_bytes_are_rejected() {
     let mut bytes = encode_packet(&samples()[0]);
     bytes.push(0);
     assert_eq!(decode_packet(&bytes), Err(WireError::Malformed));
 }
 
 #[test]
-fn what_is_too_long_is_refused_unread() {
+fn oversized_input_is_rejected() {
     assert_eq!(decode_packet(&vec![0; PACKET_BYTES_MAX + 1]), Err(WireError::TooLong));
     assert_eq!(decode_announce(&[0; DATAGRAM_BYTES_MAX + 1]), Err(WireError::TooLong));
 }
 
 #[test]
-fn lists_beyond_their_bound_are_refused() {
+fn oversized_lists_are_rejected() {
     let heard = vec![Heard { node: NodeId(3), age_ms: 12 }; 257];
     assert_eq!(decode_packet(&encode_packet(&Packet::Alive { heard })), Err(WireError::Bound));
 }
 
 #[test]
-fn a_length_that_lies_about_what_follows_reserves_nothing() {
-    // A report of 2^32 nodes in six bytes.
+fn false_length_prefix_allocates_nothing() {
+    // Six bytes that claim a list of about 2^32 nodes.
     let mut bytes = vec![5];
     bytes.extend([0xff, 0xff, 0xff, 0xff, 0x0f]);
     assert_eq!(decode_packet(&bytes), Err(WireError::Malformed));
 }
 
 #[test]
-fn foreign_datagrams_are_told_from_malformed_ones() {
+fn foreign_datagrams_are_distinguished_from_malformed_ones() {
     assert_eq!(decode_announce(b"hello world"), Err(WireError::Foreign));
     assert_eq!(decode_announce(b"QRT\x02rest"), Err(WireError::Foreign));
     assert_eq!(decode_announce(b"QRT\x01"), Err(WireError::Malformed));
 }
 
 #[test]
-fn an_announcement_fits_a_datagram_and_names_no_group() {
+fn announcement_fits_a_datagram_and_round_trips() {
     let announce = Announce {
         group: group_hash("a group name"),
         node: NodeId(u128::MAX),
@@ -274,7 +275,7 @@ fn an_announcement_fits_a_datagram_and_names_no_group() {
 
 proptest! {
     #[test]
-    fn any_bytes_get_an_answer(bytes in proptest::collection::vec(any::<u8>(), 0..2000)) {
+    fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..2000)) {
         let _ = decode_packet(&bytes);
         let _ = decode_announce(&bytes);
         let mut datagram = b"QRT\x01".to_vec();
@@ -283,7 +284,7 @@ proptest! {
     }
 
     #[test]
-    fn a_packet_with_flipped_bits_gets_an_answer(
+    fn bit_flips_never_panic(
         which in 0_usize..7,
         flips in proptest::collection::vec((any::<prop::sample::Index>(), 0_u8..8), 1..6),
     ) {

@@ -1,4 +1,4 @@
-//! A world as a model: from each state, what may happen, and what comes of it.
+//! The `stateright` model of a world: its initial state, enabled transitions and properties.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -23,38 +23,38 @@ use crate::state::{Host, LOG, State, digest};
 use crate::steps::{Doing, NOW, founded};
 use crate::world::World;
 
-/// One thing that may happen.
+/// One transition of the model.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Step {
-    /// A letter arrives; with `late`, when the lease of the leader that the receiver follows is over.
+    /// A message is delivered.
     Deliver {
-        /// Which.
+        /// The message.
         letter: Arc<Letter>,
-        /// Whether that long after the leader was heard.
+        /// Whether the lease of the receiver's leader has expired by then.
         late: bool,
     },
-    /// The oldest write of a node becomes durable.
+    /// A node's oldest pending write becomes durable.
     Sync(NodeId),
-    /// An election time-out.
+    /// A node's election timeout fires.
     Timeout(NodeId),
     /// A leader's heartbeats are due.
     Heartbeat(NodeId),
-    /// A leader has heard of nobody for long.
+    /// A leader's check-quorum timer fires without any responses.
     Silence(NodeId),
-    /// A leader has waited long enough for its successor.
+    /// A leadership transfer times out.
     GiveUpTransfer(NodeId),
     /// A client proposes an entry to a leader.
     Propose(NodeId),
-    /// A leader is told to change the membership.
+    /// A leader is asked to change the membership.
     Change(NodeId),
-    /// A leader is told to hand over.
+    /// A leader is asked to transfer leadership to the second node.
     Transfer(NodeId, NodeId),
-    /// A process dies and starts again. Of its operations under way so many are on the disk.
+    /// A node crashes and restarts. The given number of its pending operations reach the disk.
     Crash(NodeId, usize),
 }
 
 impl Step {
-    /// Whose replica it is about.
+    /// The node that the transition acts on.
     #[must_use]
     pub fn node(&self) -> NodeId {
         match self {
@@ -72,41 +72,41 @@ impl Step {
     }
 }
 
-/// A world whose states can be searched.
+/// The searchable state space of one world.
 #[derive(Debug)]
 pub struct Cluster {
     world: World,
     pub(crate) marks: Marks,
-    /// The laws of which it was told that they are broken: once each, so that the path to the first
-    /// time, which is the shortest, is the one that is kept.
+    /// Whether each invariant's violation has been reported. Reporting only the first keeps the
+    /// shortest path.
     told: [AtomicBool; Law::ALL.len()],
-    /// Whether disks say that a write is durable and forget it in a crash: an adapter's fault.
+    /// Whether a crash loses writes that were reported as durable.
     lying_disks: bool,
     idle: Idle,
 }
 
 impl Cluster {
-    /// The states of `world`.
+    /// Creates the model of `world`.
     #[must_use]
     pub fn new(world: &World) -> Self {
         let (marks, told) = (Marks::default(), Default::default());
         Self { world: world.clone(), marks, told, lying_disks: false, idle: Idle::default() }
     }
 
-    /// The same with disks that lose in a crash what they said was durable. No log survives that: a
-    /// check that finds nothing here finds nothing.
+    /// Creates a model in which a crash loses writes that were reported as durable. Raft cannot
+    /// survive that, so this verifies that the checker detects violations.
     #[must_use]
     pub fn with_lying_disks(world: &World) -> Self {
         Self { lying_disks: true, ..Self::new(world) }
     }
 
-    /// The world.
+    /// The modelled world.
     #[must_use]
     pub fn world(&self) -> &World {
         &self.world
     }
 
-    /// What of the world's marks was not reached.
+    /// The world's expected coverage marks that were not reached.
     #[must_use]
     pub fn missed(&self) -> Vec<Mark> {
         let expected = self.world.expected.iter().copied();
@@ -134,7 +134,7 @@ impl Cluster {
         host
     }
 
-    /// Everybody has just started, the voters with the first entry.
+    /// The state in which all nodes have just started, and the voters have the first entry.
     fn founded(&self) -> State {
         let membership = self.world.membership();
         let mut history = History::default();
@@ -157,7 +157,7 @@ impl Cluster {
         State { hosts, network, history, history_digest, left, broken: None }
     }
 
-    /// The first voter leads, and all that was sent has arrived.
+    /// The state in which the first voter leads and all messages have been delivered.
     fn led(&self) -> State {
         let mut state = self.founded();
         let first = NodeId(self.world.voters.first().copied().unwrap_or_default());
@@ -168,10 +168,11 @@ impl Cluster {
             }
         };
         take(&mut state, Step::Timeout(first));
-        // Where a step has broken a law already, that is where the world begins.
+        // If this setup already violates an invariant, the search starts from that state.
         while state.broken.is_none() {
             let writing = state.hosts.iter().find(|(_, host)| !host.writes.is_empty());
-            // Each letter arrives once: this is before the world begins, and nothing is to be left.
+            // During setup each message is delivered once and removed, so that the network starts
+            // empty.
             match (writing.map(|(node, _)| *node), state.network.take_first()) {
                 (Some(node), letter) => {
                     if let Some(letter) = letter {
@@ -221,7 +222,7 @@ impl Cluster {
         }
     }
 
-    /// Takes what the step uses from the budget.
+    /// Deducts a transition from the budget.
     fn pay(state: &mut State, step: &Step) {
         let left = &mut state.left;
         let used = match step {
@@ -237,7 +238,7 @@ impl Cluster {
         *used = used.saturating_sub(1);
     }
 
-    /// What a step does. Returns whether anything is other than before.
+    /// Applies a transition. Returns whether the state changed.
     fn take(&self, state: &mut State, step: &Step) -> Result<bool, Broken> {
         let slow = self.world.slow_disks;
         let proposed = self.world.budget.proposals - state.left.proposals;
@@ -254,7 +255,7 @@ impl Cluster {
                     let answer = matches!(message.body, Body::HeartbeatReply { .. });
                     let behind = raft.matched(*from).is_some_and(|held| held < raft.last_index());
                     if raft.is_leader() && answer && behind {
-                        // What it lacks counts as lost, as when the link has been.
+                        // Treat unacknowledged entries as lost, as after a broken link.
                         raft.link_lost(NOW, *from);
                     }
                     raft.receive(NOW, *from, message.clone());
@@ -277,7 +278,8 @@ impl Cluster {
                 if resigned {
                     self.marks.set(Mark::Resigned);
                 }
-                // One that is enough by itself goes on; then this is as if it had not been.
+                // A leader that is a quorum alone does not step down, so the transition has no
+                // effect.
                 Ok(changed && resigned)
             }
             Step::Propose(node) => on(*node, &mut |raft| {
@@ -309,10 +311,12 @@ fn due(raft: &mut Raft, lapse: Lapse) {
     raft.tick(NOW);
 }
 
-/// What an assertion said.
+/// Extracts the message from a panic payload.
 fn said(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref::<&'static str>().copied()).unwrap_or("a panic").to_owned()
+    text.or_else(|| panic.downcast_ref::<&'static str>().copied())
+        .unwrap_or("unknown panic")
+        .to_owned()
 }
 
 impl Model for Cluster {
@@ -404,7 +408,7 @@ impl Model for Cluster {
     }
 }
 
-/// The law of this number, as a property.
+/// The property for the invariant at index `N`.
 fn law<const N: usize>() -> Property<Cluster> {
     Property::always(Law::ALL[N].1, |cluster: &Cluster, state: &State| {
         let (law, _) = Law::ALL[N];
@@ -413,7 +417,7 @@ fn law<const N: usize>() -> Property<Cluster> {
     })
 }
 
-/// The mark of this number, as a property.
+/// The property for the coverage mark at index `N`.
 fn mark<const N: usize>() -> Property<Cluster> {
     Property::sometimes(Mark::ALL[N].1, |cluster: &Cluster, _| cluster.marks.tell(Mark::ALL[N].0))
 }

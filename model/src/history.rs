@@ -1,4 +1,4 @@
-//! What was, as far as the laws speak of it.
+//! The history of a run, as far as the invariants depend on it.
 
 use std::collections::BTreeMap;
 
@@ -11,19 +11,18 @@ pub struct Committed {
     pub entry: Entry,
     /// The term of the leader that committed it first.
     pub by: Term,
-    /// The memberships in force there before and after the step in which it did: one of them has
-    /// decided.
+    /// The committing leader's membership before and after the transition. The commit used a quorum
+    /// of one of them.
     pub memberships: [Membership; 2],
 }
 
-/// What was.
+/// Past leaders, commits and votes.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct History {
-    /// Who has led in each term.
+    /// The leader of each term.
     pub leaders: BTreeMap<Term, NodeId>,
-    /// What was ever committed.
+    /// Every entry ever committed.
     pub committed: BTreeMap<Index, Committed>,
-    /// Whom each voter has voted for in each term, on its disk. Only of terms in which somebody may
-    /// still be elected.
+    /// Each voter's durable vote per term, for the terms in which an election is still possible.
     pub votes: BTreeMap<(Term, NodeId), NodeId>,
 }

@@ -1,5 +1,7 @@
-//! Deliveries that leave their receiver as it is. Most do, in the same way in a great many states, for
-//! what a replica does depends on itself and the letter alone: what was seen once is not done again.
+//! A cache of deliveries that do not change their receiver.
+//!
+//! Most deliveries are such no-ops, and recur in many states. The result depends only on the
+//! receiver's state and the message, so it is computed once.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -8,19 +10,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::network::{Letter, is_dead};
 use crate::state::{Host, State, digest};
 
-/// Beyond this, a thread begins anew.
+/// A thread clears its cache when it reaches this size.
 const KNOWN_MAX: usize = 1 << 20;
 
 thread_local! {
-    /// What is sent upon a delivery that changes nothing, by search, receiver and letter. Each thread
-    /// of a search has its own.
+    /// The responses to each no-op delivery, keyed by a hash of search, receiver and message.
     static KNOWN: RefCell<HashMap<u64, Vec<Letter>>> = RefCell::default();
 }
 
-/// Counts searches.
+/// Source of unique search IDs.
 static SEARCHES: AtomicU64 = AtomicU64::new(0);
 
-/// The idle deliveries of one search.
+/// One search's handle to the cache.
 #[derive(Debug)]
 pub(crate) struct Idle {
     search: u64,
@@ -37,7 +38,7 @@ impl Idle {
         digest(&(self.search, host.digest, letter, late))
     }
 
-    /// The delivery has changed nothing, and was answered so.
+    /// Records that a delivery left the receiver unchanged and produced `answers`.
     pub(crate) fn note(&self, host: &Host, letter: &Letter, late: bool, answers: Vec<Letter>) {
         KNOWN.with_borrow_mut(|known| {
             if known.len() >= KNOWN_MAX {
@@ -47,7 +48,8 @@ impl Idle {
         });
     }
 
-    /// Whether the delivery is known to change nothing, what it is answered with being on its way.
+    /// Whether a delivery is known to change nothing: the receiver is unaffected, and its responses
+    /// are already in flight or would be ignored.
     pub(crate) fn is_known(&self, state: &State, letter: &Letter, late: bool) -> bool {
         let key = self.key(state.host(letter.to), letter, late);
         let there = |answer: &Letter| {

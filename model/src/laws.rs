@@ -1,4 +1,5 @@
-//! What must hold: in each state, and of each step; and what must have been reached.
+//! The invariants checked on every state and transition, and the coverage marks that a search must
+//! reach.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -8,103 +9,103 @@ use quorate_core::{HardState, RecoveredLog, StorageOp};
 use crate::quorums::{intersect, is_enough};
 use crate::state::{Host, State, entry_in};
 
-/// A law.
+/// A safety invariant.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[repr(u8)]
 pub enum Law {
-    /// At most one leader a term, ever.
+    /// Each term has at most one leader.
     OneLeader,
-    /// Two logs that have an entry of one index and term are the same up to there.
+    /// Two logs with the same term at an index are identical up to it.
     LogMatching,
-    /// A leader has all that leaders of earlier terms committed.
+    /// A leader has every entry committed in earlier terms.
     LeaderCompleteness,
-    /// One entry is committed at an index, whoever commits it and whenever.
+    /// All nodes commit the same entry at an index.
     CommittedOnce,
-    /// What a leader commits ends with an entry of its own term that a quorum of those who decide has
-    /// on its disks. Learners and whoever was removed are never counted.
+    /// A leader commits only up to an entry of its own term that is durable on a quorum of voters.
+    /// Learners and removed members never count.
     CommittedByQuorum,
-    /// What was committed stays on the disks of a quorum of those who decided.
+    /// A committed entry stays durable on a quorum of the membership that committed it.
     CommittedStays,
-    /// A leader has the votes of a quorum, on their disks.
+    /// A leader has durable votes from a quorum.
     ElectedByQuorum,
-    /// Term, vote and commit index never go back on a disk, entries never come before their term.
+    /// On disk, term, vote and commit index never regress, and no entry precedes its term.
     DiskNeverRegresses,
-    /// A message says nothing of its sender that is not durable there.
+    /// The state that a message reports is durable on its sender.
     SentIsDurable,
-    /// The quorums of memberships that follow each other in a log intersect.
+    /// The quorums of consecutive memberships intersect.
     MembershipsIntersect,
-    /// The membership in force is that of the last membership entry in the log.
+    /// The membership in effect is the last one in the log.
     MembershipOfLog,
-    /// Core's own assertions hold.
+    /// No assertion in the core crate fails.
     Assertions,
 }
 
 impl Law {
-    /// Every law, with its name.
+    /// Every invariant with its name.
     pub const ALL: [(Self, &'static str); 12] = [
-        (Self::OneLeader, "at most one leader a term"),
+        (Self::OneLeader, "at most one leader per term"),
         (Self::LogMatching, "log matching"),
         (Self::LeaderCompleteness, "leader completeness"),
         (Self::CommittedOnce, "one entry is committed at an index"),
         (Self::CommittedByQuorum, "committed by a quorum of disks"),
-        (Self::CommittedStays, "what is committed stays on a quorum"),
+        (Self::CommittedStays, "committed entries stay on a quorum"),
         (Self::ElectedByQuorum, "elected by a quorum of disks"),
         (Self::DiskNeverRegresses, "disks never regress"),
-        (Self::SentIsDurable, "what is sent is durable"),
+        (Self::SentIsDurable, "sent state is durable"),
         (Self::MembershipsIntersect, "adjacent memberships intersect"),
-        (Self::MembershipOfLog, "the membership in force is the log's"),
-        (Self::Assertions, "core's assertions"),
+        (Self::MembershipOfLog, "the membership in effect matches the log"),
+        (Self::Assertions, "core assertions"),
     ];
 
-    /// Its name.
+    /// The invariant's name.
     #[must_use]
     pub fn name(self) -> &'static str {
         Self::ALL.iter().find(|(law, _)| *law == self).map_or("", |(_, name)| name)
     }
 
-    /// A law that this step has broken.
+    /// Builds a violation of this invariant.
     pub(crate) fn broken(self, what: impl Into<String>) -> Broken {
         Broken { law: self, what: what.into() }
     }
 }
 
-/// A law that does not hold.
+/// A violation of an invariant.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Broken {
-    /// Which.
+    /// The invariant.
     pub law: Law,
-    /// In what way.
+    /// A description of the violation.
     pub what: String,
 }
 
-/// What a search must come by.
+/// A coverage mark: an event that a search is expected to reach.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Mark {
-    /// Somebody was elected.
+    /// A leader was elected.
     Elected,
     /// A client's entry was committed.
     Committed,
-    /// A client's entry was committed in a term that was not the first with a leader.
+    /// A client's entry was committed after a change of leader.
     CommittedAfterChange,
-    /// The last membership of a change was committed.
+    /// The final membership of a change was committed.
     ChangeDone,
-    /// Somebody was elected under a joint membership.
+    /// A leader was elected under joint consensus.
     JointLeader,
-    /// Entries were cut off.
+    /// Entries were truncated.
     Truncated,
-    /// A joint membership was cut off.
+    /// A joint membership was truncated.
     ChangeTruncated,
     /// A crash lost operations that were not durable.
     CrashBeforeSync,
-    /// A leader stepped down, for it heard of no quorum.
+    /// A leader stepped down because it lost its quorum.
     Resigned,
-    /// Somebody was elected whom the leader before had asked to campaign.
+    /// A leader was elected through a leadership transfer.
     HandedOver,
 }
 
 impl Mark {
-    /// Every mark, with its name.
+    /// Every mark with its name.
     pub const ALL: [(Self, &'static str); 10] = [
         (Self::Elected, "a leader elected"),
         (Self::Committed, "an entry committed"),
@@ -114,19 +115,19 @@ impl Mark {
         (Self::Truncated, "a log truncated"),
         (Self::ChangeTruncated, "a joint membership truncated"),
         (Self::CrashBeforeSync, "a crash between write and sync"),
-        (Self::Resigned, "a leader that resigns"),
-        (Self::HandedOver, "a hand-over"),
+        (Self::Resigned, "a leader stepped down"),
+        (Self::HandedOver, "a leadership transfer"),
     ];
 
-    /// Its name.
+    /// The mark's name.
     #[must_use]
     pub fn name(self) -> &'static str {
         Self::ALL.iter().find(|(mark, _)| *mark == self).map_or("", |(_, name)| name)
     }
 }
 
-/// What a search has come by. Beside the states, not in them: a state in which something was reached is
-/// no other than the same state in which it was not.
+/// The marks that a search has reached. Kept outside the states, so that marks do not multiply
+/// otherwise equal states.
 #[derive(Debug, Default)]
 pub(crate) struct Marks {
     reached: AtomicU32,
@@ -135,7 +136,8 @@ pub(crate) struct Marks {
 
 impl Marks {
     pub(crate) fn set(&self, mark: Mark) {
-        // Mostly it is set: then nobody else's copy of it is disturbed.
+        // Usually the bit is already set. Skipping the write avoids cache contention between
+        // threads.
         if !self.has(mark) {
             self.reached.fetch_or(1 << mark as u8, Ordering::Relaxed);
         }
@@ -145,7 +147,7 @@ impl Marks {
         self.reached.load(Ordering::Relaxed) >> mark as u8 & 1 == 1
     }
 
-    /// Whether it was reached, said once.
+    /// Returns true once, on the first call after the mark is reached.
     pub(crate) fn tell(&self, mark: Mark) -> bool {
         let bit = 1 << mark as u8;
         let told = self.told.load(Ordering::Relaxed) & bit != 0;
@@ -153,8 +155,8 @@ impl Marks {
     }
 }
 
-/// The laws that a state shows by itself, after a step of `changed`; those of steps are in
-/// [`crate::steps`].
+/// Checks the state invariants after a transition on node `changed`. Transition invariants are
+/// checked in [`crate::steps`].
 pub(crate) fn state_law(state: &State, changed: NodeId) -> Option<Broken> {
     let broken = leader_completeness(state).or_else(|| committed_stays(state));
     let broken = broken.or_else(|| log_matching(state, changed));
@@ -165,16 +167,17 @@ fn membership_of_log(host: &Host) -> Option<Broken> {
     let last = entries(host).filter(|entry| matches!(entry.payload, Payload::Membership(_))).last();
     let Some(Entry { payload: Payload::Membership(membership), .. }) = last else { return None };
     let wrong = host.raft.membership() != membership;
-    let what = || format!("{:?} is in force, {membership:?} is in the log", host.raft.membership());
+    let what =
+        || format!("{:?} is in effect, but the log has {membership:?}", host.raft.membership());
     wrong.then(|| Law::MembershipOfLog.broken(what()))
 }
 
-/// The entries of a replica.
+/// All entries of a node's log.
 fn entries(host: &Host) -> impl Iterator<Item = &Entry> {
     (1..=host.raft.last_index().0).filter_map(|index| host.raft.entry(Index(index)))
 }
 
-/// Of the logs of all pairs of which `one` is one: no other has changed.
+/// Checks log matching between `one` and every other node. No other pair has changed.
 fn log_matching(state: &State, one: NodeId) -> Option<Broken> {
     let host = state.host(one);
     let mut others = state.hosts.iter().filter(|(other, _)| *other != one);
@@ -187,7 +190,7 @@ fn log_matching(state: &State, one: NodeId) -> Option<Broken> {
     })
 }
 
-/// Where two logs have an entry of one term though something differs up to there.
+/// The first index at which two logs have the same term although they differ at or before it.
 fn match_up<'a>(
     one: impl Iterator<Item = &'a Entry>,
     other: impl Iterator<Item = &'a Entry>,
@@ -227,38 +230,44 @@ fn committed_stays(state: &State) -> Option<Broken> {
     })
 }
 
-/// An operation is about to become durable.
+/// Checks an operation that is about to become durable.
 pub(crate) fn disk_law(log: &RecoveredLog, op: &StorageOp) -> Option<Broken> {
     let broken = |what: String| Some(Law::DiskNeverRegresses.broken(what));
     match op {
         StorageOp::HardState { state, .. } => {
             let held = log.hard_state;
             if state.term < held.term {
-                return broken(format!("the term falls from {} to {}", held.term, state.term));
+                return broken(format!("the term decreases from {} to {}", held.term, state.term));
             }
             if state.term == held.term && held.vote.is_some() && state.vote != held.vote {
                 let (term, from, to) = (held.term, held.vote, state.vote);
                 return broken(format!("the vote in term {term} changes from {from:?} to {to:?}"));
             }
             if state.commit < held.commit {
-                return broken(format!("commit falls from {} to {}", held.commit, state.commit));
+                return broken(format!(
+                    "the commit index decreases from {} to {}",
+                    held.commit, state.commit
+                ));
             }
             let last = log.entries.last().map_or(Index::ZERO, |entry| entry.index);
             if state.commit > last {
-                return broken(format!("commit {} comes before its entries", state.commit));
+                return broken(format!(
+                    "commit index {} is durable before its entries",
+                    state.commit
+                ));
             }
         }
         StorageOp::Append { entries, .. } => {
             if entries.iter().any(|entry| entry.term > log.hard_state.term) {
-                return broken(format!("{entries:?} come before their term"));
+                return broken(format!("{entries:?} are durable before their term"));
             }
             let first = entries.first().map_or(Index::ZERO, |entry| entry.index);
             if entry_in(&log.entries, first.previous()).is_none() && first > Index(1) {
-                return broken(format!("entry {first} comes behind a gap"));
+                return broken(format!("entry {first} follows a gap"));
             }
             let kept = log.entries.iter().take_while(|entry| entry.index < first);
             if kept.last().is_some_and(|last| entries.iter().any(|entry| entry.term < last.term)) {
-                return broken(format!("terms fall with {entries:?}"));
+                return broken(format!("terms decrease with {entries:?}"));
             }
         }
         _ => {}
@@ -266,7 +275,7 @@ pub(crate) fn disk_law(log: &RecoveredLog, op: &StorageOp) -> Option<Broken> {
     None
 }
 
-/// A message is about to leave `host`, which is `from`.
+/// Checks a message that `host`, whose ID is `from`, is about to send.
 pub(crate) fn sent_law(host: &Host, from: NodeId, to: NodeId, message: &Message) -> Option<Broken> {
     let HardState { term, vote, .. } = host.durable().hard_state;
     let body = &message.body;
@@ -281,24 +290,24 @@ pub(crate) fn sent_law(host: &Host, from: NodeId, to: NodeId, message: &Message)
             }
             _ => true,
         };
-    let what = || format!("{body:?} leaves {from:?} with term {term} and vote {vote:?} on disk");
+    let what = || format!("{from:?} sends {body:?} with term {term} and vote {vote:?} on disk");
     (!durable).then(|| Law::SentIsDurable.broken(what()))
 }
 
-/// Entries are about to be written to the log of `host`.
+/// Checks the memberships among entries that `host` is about to write.
 pub(crate) fn membership_law(host: &Host, entries: &[Entry]) -> Option<Broken> {
     entries.iter().find_map(|entry| {
         let Payload::Membership(membership) = &entry.payload else {
             return None;
         };
         let before = host.raft.membership_at(entry.index.previous());
-        let what = || format!("{before:?} and {membership:?} can both decide");
+        let what = || format!("{before:?} and {membership:?} have disjoint quorums");
         let apart = entry.index > Index(1) && !intersect(before, membership);
         apart.then(|| Law::MembershipsIntersect.broken(what()))
     })
 }
 
-/// Somebody leads: `term` and whether each voter's disk says so.
+/// Checks that a new leader is the only one in its term and has a quorum of durable votes.
 pub(crate) fn elected_law(state: &State, host: &Host, leader: NodeId) -> Option<Broken> {
     let term: Term = host.raft.term();
     if let Some(held) = state.history.leaders.get(&term).filter(|held| **held != leader) {
@@ -307,7 +316,7 @@ pub(crate) fn elected_law(state: &State, host: &Host, leader: NodeId) -> Option<
     }
     let votes = &state.history.votes;
     let for_it = |voter: NodeId| votes.get(&(term, voter)) == Some(&leader);
-    let what = || format!("{leader:?} leads term {term} with the votes {votes:?}");
+    let what = || format!("{leader:?} leads term {term} without a quorum of votes: {votes:?}");
     let enough = is_enough(host.raft.membership(), for_it);
     (!enough).then(|| Law::ElectedByQuorum.broken(what()))
 }

@@ -1,27 +1,28 @@
-//! Every state that a small cluster can reach: the very [`quorate_core::raft`] machine under the model
-//! checker `stateright`.
+//! Exhaustive model checking of the production [`quorate_core::raft`] code with `stateright`.
 //!
-//! The simulator looks at few paths through large worlds; this looks at all paths through small ones.
-//! A [`World`] bounds how often what may happen; within that, anything may happen in any order, and
-//! after each step the [`Law`]s must hold.
+//! The simulator samples a few paths through large clusters; this crate explores every path through
+//! small ones. A [`World`] bounds how often each kind of event may occur. Within those bounds
+//! events happen in any order, and every [`Law`] must hold after each transition.
 //!
-//! What is true of every world:
+//! # Assumptions
 //!
-//! * **Network.** Whatever was sent may arrive, at any later time, in any order, never, or again and
-//!   again. So the network is the set of all that was ever sent, and losing or doubling something needs
-//!   no action of its own. What its receiver would ignore for ever is left out ([`network`]).
-//! * **Disks.** A write becomes durable at once, or, with slow disks, whenever it likes, in order. A
-//!   crash keeps any prefix of what was under way, operation by operation. A process that crashes starts
-//!   again in the same step: one that stays down cannot be told from one that nothing reaches.
-//! * **Time.** The clock stands still; what time does is a step of its own (`Lapse` in core's `raft`), or
-//!   part of the delivery that looks at it. Any timer may go off at any moment, so when one is due, and
-//!   what the random generator yields, is no part of a state. Instants are either *of now* or *long
-//!   ago*, and hashed as such where both can lead to something else.
-//! * **Sameness.** Two states are one if their hashes of 64 bits are equal. With a hundred million
-//!   states the chance that any one was mistaken for another is about one in four thousand.
+//! * **Network.** A message may arrive at any later time, in any order, repeatedly or never. The
+//!   network is therefore the set of all messages ever sent, and loss and duplication need no
+//!   transitions of their own. Messages that their receiver will always ignore are dropped
+//!   ([`network`]).
+//! * **Disks.** Writes become durable in order: immediately, or at any later point in worlds with
+//!   slow disks. A crash keeps any prefix of the pending operations. A crashed node restarts in the
+//!   same transition, because one that stays down is indistinguishable from one that receives no
+//!   messages.
+//! * **Time.** The clock is frozen. Timeouts are explicit transitions, and lease expiry is chosen
+//!   per delivery. Any timer may fire at any moment, so deadlines and the RNG are not part of a
+//!   state.
+//! * **State identity.** States with equal 64-bit hashes are treated as the same. With 100 million
+//!   states, the chance of any collision is about 1 in 4,000.
 //!
-//! Not in any world: logs whose content is apart, compaction and snapshots, damaged disks, reads. An
-//! answer to a heartbeat makes what its sender lacks count as lost; it does so only if something is lacking.
+//! External snapshot data, compaction, snapshots, corrupt disks and reads are not modelled. Instead
+//! of the stall timer, a heartbeat reply from a lagging follower marks its unacknowledged entries
+//! as lost.
 #![forbid(unsafe_code)]
 
 mod cluster;

@@ -1,4 +1,4 @@
-//! `quorate-model`: searches small worlds of the consensus machine to their end.
+//! The `quorate-model` command, which exhaustively checks Raft in small clusters.
 #![forbid(unsafe_code)]
 
 #[cfg(quorate_faults)]
@@ -13,7 +13,7 @@ use quorate_model::{Cluster, Outcome, Search, World, search};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Every state that a small cluster can reach, of the consensus machine as it is.
+/// Model checker for Quorate's Raft implementation.
 #[derive(Debug, Parser)]
 #[command(name = "quorate-model", version)]
 struct Cli {
@@ -23,36 +23,36 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Search worlds to their end, and say what there was.
+    /// Search the states of the selected worlds and report invariant violations.
     Check(Check),
-    /// List the worlds.
+    /// List the available worlds (small clusters with bounded events).
     Worlds,
-    /// Switch on each deliberate fault, and find it.
+    /// Enable each deliberate bug in turn and verify that the checker finds it.
     #[cfg(quorate_faults)]
     Mutants(mutants::Mutants),
 }
 
 #[derive(Debug, Args)]
 struct Check {
-    /// Which worlds; `small`: those that take seconds; `all`: each.
+    /// Comma-separated world names, `small` for those that take seconds, or `all`.
     #[arg(long, default_value = "small", value_delimiter = ',')]
     world: Vec<String>,
-    /// In which order states are looked at.
+    /// Search order.
     #[arg(long, value_enum, default_value = "depth-first")]
     search: Order,
-    /// How many threads.
+    /// Number of search threads.
     #[arg(long, default_value = "1")]
     threads: NonZeroUsize,
-    /// Give a world up after so many generated states.
+    /// Stop searching a world after generating this many states.
     #[arg(long)]
     states_max: Option<NonZeroUsize>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 enum Order {
-    /// The least memory.
+    /// Uses the least memory.
     DepthFirst,
-    /// The shortest path to what is wrong, with one thread.
+    /// Finds the shortest path to a violation, if run with one thread.
     BreadthFirst,
 }
 
@@ -62,7 +62,7 @@ impl Check {
             World::named(name).is_some() || ["all", "small"].contains(&name.as_str())
         };
         if let Some(name) = self.world.iter().find(|name| !known(name)) {
-            eprintln!("there is no world '{name}'; `quorate-model worlds` lists them");
+            eprintln!("unknown world '{name}'; run `quorate-model worlds` to list them");
             return ExitCode::from(2);
         }
         let mut good = true;
@@ -85,7 +85,7 @@ impl Check {
             states_max: self.states_max,
         };
         let outcome = search(Cluster::new(world), how, |generated, unique| {
-            eprintln!("{}: {generated} states generated, {unique} different", world.name);
+            eprintln!("{}: {generated} states generated, {unique} unique", world.name);
         });
         println!("{}", outcome.line(world));
         print!("{}", outcome.trouble());

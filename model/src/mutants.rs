@@ -1,4 +1,5 @@
-//! `mutants`: that a search can find what is wrong. Only in a build with `--cfg quorate_faults`.
+//! The `mutants` subcommand, which verifies that the checker finds deliberate bugs. Requires `--cfg
+//! quorate_faults`.
 
 use std::num::NonZeroUsize;
 use std::process::ExitCode;
@@ -7,21 +8,21 @@ use clap::Args;
 use quorate_core::{Fault, set_fault};
 use quorate_model::{Cluster, Outcome, Search, World, search};
 
-/// Switch on each deliberate fault of the consensus machine, and search the worlds that can show it.
+/// Enable each deliberate Raft bug in turn and search a world that exposes it.
 #[derive(Debug, Args)]
 pub(crate) struct Mutants {
-    /// Only this fault.
+    /// Check only this fault.
     #[arg(long)]
     fault: Option<Fault>,
-    /// Tell the steps to what each breaks.
+    /// Print the transitions that lead to each violation.
     #[arg(long)]
     paths: bool,
-    /// Give up a fault after so many generated states.
+    /// Stop searching for a fault after generating this many states.
     #[arg(long, default_value = "6000000")]
     states_max: NonZeroUsize,
 }
 
-/// The faults that a log shows by itself, and the world in which each is looked for.
+/// The faults that Raft alone can expose, each with the world to search.
 const FAULTS: [(Fault, &str); 8] = [
     (Fault::SendBeforePersist, "contention"),
     (Fault::CommitOldTerm, "diverged"),
@@ -35,13 +36,13 @@ const FAULTS: [(Fault, &str); 8] = [
 
 impl Mutants {
     pub(crate) fn run(&self) -> ExitCode {
-        // An assertion of core's that fails is what is looked for; it is told in the table.
+        // Failed assertions are expected here and appear in the table, so suppress panic output.
         std::panic::set_hook(Box::new(|_| {}));
         if let Some(only) = self.fault.filter(|only| FAULTS.iter().all(|(fault, _)| fault != only))
         {
             let shown: Vec<&str> = FAULTS.iter().map(|(fault, _)| fault.name()).collect();
             eprintln!(
-                "a log by itself does not show '{}'; it shows {}",
+                "fault '{}' is outside the model's scope; expected one of: {}",
                 only.name(),
                 shown.join(", ")
             );
@@ -49,7 +50,7 @@ impl Mutants {
         }
         let mut missed = 0;
         println!(
-            "{:<28} {:<14} {:>9} {:>6} {:>8}  law",
+            "{:<28} {:<14} {:>9} {:>6} {:>8}  invariant",
             "fault", "world", "unique", "steps", "seconds"
         );
         for (fault, world) in FAULTS {
@@ -60,7 +61,8 @@ impl Mutants {
             set_fault(Some(fault));
             let how = Search { states_max: Some(self.states_max), ..Search::default() };
             let outcome = search(Cluster::new(world), how, |_, _| {});
-            // The paths that are told were walked with the fault: only now is it taken away.
+            // The search replays paths to report them, so the fault must stay enabled until it
+            // returns.
             set_fault(None);
             missed += u32::from(outcome.broken.is_none());
             self.tell(fault.name(), world, &outcome);

@@ -1,4 +1,5 @@
-//! What was sent: a set, for whatever was sent may arrive at any time, and again.
+//! The model's network: the set of sent messages, each of which may arrive at any time and
+//! repeatedly.
 
 use std::sync::Arc;
 
@@ -6,19 +7,20 @@ use quorate_core::raft::{Body, Message, NodeId, Role};
 
 use crate::state::{Host, digest};
 
-/// A message and whose it is.
+/// A message with its sender and receiver.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Letter {
-    /// Who sent it.
+    /// The sender.
     pub from: NodeId,
-    /// For whom it is.
+    /// The receiver.
     pub to: NodeId,
-    /// What it says.
+    /// The message.
     pub message: Message,
 }
 
 impl Letter {
-    /// Heartbeats are numbered for reads, of which there are none here: without, they are all the same.
+    /// Zeroes the heartbeat round, so that equal heartbeats merge. Rounds matter only for reads,
+    /// which are not modelled.
     pub(crate) fn without_round(mut self) -> Self {
         if let Body::Heartbeat { round, .. } | Body::HeartbeatReply { round } =
             &mut self.message.body
@@ -29,15 +31,15 @@ impl Letter {
     }
 }
 
-/// All that was sent and may still do something.
+/// All sent messages that can still have an effect.
 #[derive(Clone, Default, Debug)]
 pub struct Network {
-    /// In the order of their hashes, which is the same whatever order they were sent in.
+    /// Sorted by hash, so that the order is independent of the send order.
     letters: Arc<Vec<(u64, Arc<Letter>)>>,
 }
 
 impl Network {
-    /// Puts a letter on its way, unless the same is there already. Returns whether it was not.
+    /// Adds a message. Returns `false` if it was already present.
     pub fn send(&mut self, letter: &Letter) -> bool {
         let key = digest(letter);
         let place = self.letters.binary_search_by_key(&key, |(digest, _)| *digest);
@@ -46,7 +48,7 @@ impl Network {
         true
     }
 
-    /// Takes a letter away.
+    /// Removes and returns the first message.
     pub(crate) fn take_first(&mut self) -> Option<Arc<Letter>> {
         if self.letters.is_empty() {
             return None;
@@ -54,14 +56,14 @@ impl Network {
         Some(Arc::make_mut(&mut self.letters).remove(0).1)
     }
 
-    /// Whether it is on its way.
+    /// Whether the message is present.
     #[must_use]
     pub fn has(&self, letter: &Letter) -> bool {
         let key = digest(letter);
         self.letters.binary_search_by_key(&key, |(digest, _)| *digest).is_ok()
     }
 
-    /// Takes away what `node` will ignore for ever.
+    /// Removes the messages that `node` will always ignore.
     pub fn forget_dead(&mut self, node: NodeId, host: &Host) {
         let dead = |letter: &Letter| letter.to == node && is_dead(&letter.message, host);
         if self.letters().any(|letter| dead(letter)) {
@@ -69,21 +71,23 @@ impl Network {
         }
     }
 
-    /// All that may arrive.
+    /// All deliverable messages.
     pub fn letters(&self) -> impl Iterator<Item = &Arc<Letter>> {
         self.letters.iter().map(|(_, letter)| letter)
     }
 
-    /// The hashes of all that may arrive, in order.
+    /// The hashes of all deliverable messages, in order.
     pub(crate) fn digests(&self) -> impl Iterator<Item = u64> {
         self.letters.iter().map(|(digest, _)| *digest)
     }
 }
 
-/// Whether `host` will never again do anything on this message. That is so for the answer to a pre-vote
-/// for a term that its disk has; for answers of an earlier term than that, which get none; and for answers
-/// to a candidate or leader of that very term, if it is none: it will not be one again, for a term on a
-/// disk is not campaigned for.
+/// Whether `host` will always ignore this message. This holds for:
+///
+/// * a pre-vote reply for a term that the host has already persisted;
+/// * a response or `TimeoutNow` from a term before the persisted one;
+/// * a response to a candidate or leader of the persisted term, if the host no longer has that
+///   role. It never campaigns in a persisted term again.
 #[must_use]
 pub fn is_dead(message: &Message, host: &Host) -> bool {
     let term = host.durable().hard_state.term;

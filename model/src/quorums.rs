@@ -1,10 +1,12 @@
-//! What is enough, said once more and without weights: the laws must not rest on core's `Quorum`.
+//! An independent implementation of the quorum rule, so that the invariants do not rely on the code
+//! under test.
 
 use std::collections::BTreeSet;
 
 use quorate_core::raft::{Half, Membership, NodeId};
 
-/// A majority, or exactly half with the tie-breaker; if joint, in both halves. Nobody else counts.
+/// Whether the agreeing voters are a majority, or exactly half including the tie-breaker, in each
+/// voter set.
 pub(crate) fn is_enough(membership: &Membership, agrees: impl Fn(NodeId) -> bool) -> bool {
     let half_agrees = |half: &Half| {
         let yes = half.voters.iter().filter(|voter| agrees(**voter)).count();
@@ -14,7 +16,7 @@ pub(crate) fn is_enough(membership: &Membership, agrees: impl Fn(NodeId) -> bool
     half_agrees(&membership.incoming) && membership.outgoing.as_ref().is_none_or(half_agrees)
 }
 
-/// Whether every quorum of the one has a node in common with every quorum of the other.
+/// Whether every quorum of `one` intersects every quorum of `other`.
 pub(crate) fn intersect(one: &Membership, other: &Membership) -> bool {
     let mut voters = one.voters();
     voters.extend(other.voters());
@@ -42,7 +44,7 @@ mod tests {
     }
 
     #[test]
-    fn half_is_enough_with_the_tie_breaker_only() {
+    fn half_is_a_quorum_only_with_the_tie_breaker() {
         let two = of(&[1, 2]);
         assert!(is_enough(&two, |node| node == NodeId(1)));
         assert!(!is_enough(&two, |node| node == NodeId(2)));
@@ -51,9 +53,9 @@ mod tests {
     }
 
     #[test]
-    fn with_a_tie_breaker_one_voter_more_may_share_no_quorum_but_a_joint_step_does() {
+    fn adding_a_voter_is_safe_only_with_joint_consensus() {
         let (two, three) = (of(&[1, 2]), of(&[1, 2, 3]));
-        assert!(!intersect(&two, &three), "1 alone, and 2 with 3");
+        assert!(!intersect(&two, &three), "node 1 alone and nodes 2 and 3 are disjoint quorums");
         let joint = Membership { outgoing: Some(two.incoming.clone()), ..three.clone() };
         assert!(intersect(&two, &joint) && intersect(&joint, &three));
     }

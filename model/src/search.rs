@@ -1,4 +1,4 @@
-//! Searching a world to its end.
+//! Runs the checker on a world and collects the result.
 
 use std::num::NonZeroUsize;
 use std::time::{Duration, Instant};
@@ -9,18 +9,18 @@ use crate::cluster::{Cluster, Step};
 use crate::laws::{Broken, Mark};
 use crate::state::State;
 
-/// How often [`search`] tells of its progress.
+/// Interval between progress reports.
 const TELL_EVERY: Duration = Duration::from_secs(10);
 
-/// How a world is searched.
+/// Options for a search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Search {
-    /// Whether breadth first: paths to what is wrong are the shortest with one thread, but all states
-    /// of a depth are kept at one time. Otherwise depth first.
+    /// Whether to search breadth first instead of depth first. With one thread this finds the
+    /// shortest path to a violation, but it keeps all states of one depth in memory.
     pub breadth_first: bool,
-    /// How many threads.
+    /// The number of threads.
     pub threads: NonZeroUsize,
-    /// After how many generated states to give up; `None`: never.
+    /// Stop after generating this many states; `None` for no limit.
     pub states_max: Option<NonZeroUsize>,
 }
 
@@ -30,38 +30,38 @@ impl Default for Search {
     }
 }
 
-/// What a search has found.
+/// The result of a search.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// The states that were generated, the same ones again included.
+    /// The number of states generated, including duplicates.
     pub generated: usize,
-    /// The states.
+    /// The number of distinct states.
     pub unique: usize,
-    /// The most steps from the beginning to a state.
+    /// The length of the longest path explored.
     pub depth: usize,
-    /// How long it took.
+    /// The duration of the search.
     pub took: Duration,
-    /// Whether that is all there is.
+    /// Whether the whole state space was explored.
     pub complete: bool,
-    /// The law that was broken first, and the steps to there.
+    /// The violation with the shortest path, and that path.
     pub broken: Option<(Broken, Vec<Step>)>,
-    /// What was to be reached and was not.
+    /// Expected coverage marks that were not reached.
     pub missed: Vec<Mark>,
 }
 
 impl Outcome {
-    /// Whether no law was broken and everything expected was reached.
+    /// Whether no invariant was violated and all expected marks were reached.
     #[must_use]
     pub fn is_good(&self) -> bool {
         self.broken.is_none() && self.missed.is_empty()
     }
 }
 
-/// Searches a world until a law is broken or there is nothing left. `tell` hears now and then how many
-/// states there were, and how many different ones.
+/// Searches a world until an invariant is violated or the search ends. `tell` is called
+/// periodically with the numbers of generated and distinct states.
 ///
 /// # Panics
-/// If a thread of the checker does.
+/// If a checker thread panics.
 #[must_use]
 pub fn search(cluster: Cluster, how: Search, tell: impl FnMut(usize, usize)) -> Outcome {
     let mut checker = cluster.checker().threads(how.threads.get());
@@ -93,7 +93,7 @@ fn finish(
     }
     let took = started.elapsed();
     for thread in threads {
-        assert!(thread.join().is_ok(), "a thread of the checker has panicked");
+        assert!(thread.join().is_ok(), "a checker thread panicked");
     }
     let generated = checker.state_count();
     let mut broken: Vec<_> = checker.discoveries().into_values().filter_map(told_of).collect();
@@ -111,7 +111,7 @@ fn finish(
     }
 }
 
-/// What a path ends in, if that is broken.
+/// The violation at the end of a path, if any, with the path's transitions.
 fn told_of(path: Path<State, Step>) -> Option<(Broken, Vec<Step>)> {
     let broken = path.last_state().broken.as_deref().cloned()?;
     Some((broken, path.into_actions()))

@@ -1,4 +1,4 @@
-//! A state: replicas, their disks, what is under way, and what was.
+//! A state of the model: the nodes, their disks, the network and the history.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -12,50 +12,50 @@ use crate::laws::Broken;
 use crate::network::Network;
 use crate::world::Budget;
 
-/// The log that everybody has.
+/// The ID of the modelled log.
 pub(crate) const LOG: LogId = LogId::CONFIGURATION;
 
-/// A hash that is the same in each run.
+/// A hash that is stable across runs.
 pub(crate) fn digest(value: &impl Hash) -> u64 {
-    // The keys of this hasher are fixed.
+    // `DefaultHasher::new` uses fixed keys.
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
     hasher.finish()
 }
 
-/// A node: its replica and its disk.
+/// One node and its disk.
 #[derive(Clone, Debug)]
 pub struct Host {
-    /// The replica.
+    /// The Raft state machine.
     pub raft: Raft,
-    /// What is durable.
+    /// The durable state.
     pub disk: Recovered,
-    /// What is being written, oldest first.
+    /// Batches that are not durable yet, oldest first.
     pub writes: VecDeque<(Ticket, Vec<StorageOp>)>,
-    /// The hash of all this, made when it last changed.
+    /// The cached hash of the other fields.
     pub(crate) digest: u64,
 }
 
 impl Host {
-    /// What the disk holds of the log.
+    /// The durable log.
     #[must_use]
     pub fn durable(&self) -> &RecoveredLog {
         &self.disk.logs[&LOG]
     }
 
-    /// Whether the entry at `index` on the disk is of `term`.
+    /// Whether the entry (`index`, `term`) is durable.
     #[must_use]
     pub fn holds(&self, index: Index, term: Term) -> bool {
         entry_in(&self.durable().entries, index).is_some_and(|entry| entry.term == term)
     }
 
-    /// How many operations are not durable yet.
+    /// The number of operations that are not durable yet.
     #[must_use]
     pub fn unsynced(&self) -> usize {
         self.writes.iter().map(|(_, ops)| ops.len()).sum()
     }
 
-    /// Makes the hash anew.
+    /// Recomputes the cached hash.
     pub(crate) fn seal(&mut self) {
         let mut hasher = DefaultHasher::new();
         self.raft.hash_state(&mut hasher);
@@ -68,7 +68,7 @@ impl Host {
     }
 }
 
-/// The entry at `index` of a log that begins with 1.
+/// The entry at `index` in an uncompacted log.
 pub(crate) fn entry_in(entries: &[Entry], index: Index) -> Option<&Entry> {
     entries.get(usize::try_from(index.0.checked_sub(1)?).ok()?)
 }
@@ -76,29 +76,29 @@ pub(crate) fn entry_in(entries: &[Entry], index: Index) -> Option<&Entry> {
 /// A state of a world.
 #[derive(Clone, Debug)]
 pub struct State {
-    /// The nodes, by id.
+    /// The nodes, sorted by ID.
     pub hosts: Vec<(NodeId, Arc<Host>)>,
-    /// What was sent.
+    /// The sent messages.
     pub network: Network,
-    /// What was.
+    /// Past leaders, commits and votes.
     pub history: Arc<History>,
-    /// The hash of that, made when it last changed.
+    /// The cached hash of `history`.
     pub(crate) history_digest: u64,
-    /// What may still happen.
+    /// The remaining event budget.
     pub left: Budget,
-    /// The law that the step to here has broken.
+    /// The violation caused by the transition into this state, if any.
     pub broken: Option<Arc<Broken>>,
 }
 
 impl State {
-    /// A node.
+    /// Looks up a node.
     ///
     /// # Panics
-    /// If there is none of this id.
+    /// If the node does not exist.
     #[must_use]
     pub fn host(&self, node: NodeId) -> &Arc<Host> {
         let found = self.hosts.iter().find(|(id, _)| *id == node);
-        &found.unwrap_or_else(|| panic!("there is no node {node:?} in this world")).1
+        &found.unwrap_or_else(|| panic!("node {node:?} does not exist in this world")).1
     }
 
     pub(crate) fn place(&mut self, node: NodeId, host: Host) {
@@ -111,7 +111,7 @@ impl State {
         self.hosts.push((node, Arc::new(host)));
     }
 
-    /// Everything that a state is, in short: replicas and letters by their hashes.
+    /// The hashes that identify this state.
     fn essence(&self) -> impl Iterator<Item = u64> {
         let hosts = self.hosts.iter().map(|(_, host)| host.digest);
         let rest = [

@@ -1,5 +1,5 @@
-//! What happens to one node, and what comes of it: the loop that core's owner runs, with the laws that
-//! are about steps.
+//! Executes one transition on one node, as a real driver would, and checks the transition
+//! invariants.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use crate::quorums::is_enough;
 use crate::state::{Host, LOG, State};
 use crate::world::Disk;
 
-/// When everything happens: later than any time-out is long.
+/// The frozen clock, which is later than any timeout.
 pub(crate) const NOW: Time = Time::from_millis(3_600_000);
 
-/// What was before a step.
+/// A node's state before a transition.
 struct Before {
     leads: Option<Term>,
     commit: Index,
@@ -36,17 +36,17 @@ impl Before {
     }
 }
 
-/// A step of one node, while it happens.
+/// A transition in progress on one node.
 pub(crate) struct Doing<'a> {
     pub(crate) state: &'a mut State,
     pub(crate) marks: &'a Marks,
     pub(crate) node: NodeId,
     pub(crate) slow_disks: bool,
-    /// Whether anything left that was not on its way already.
+    /// Whether a new message was added to the network.
     sent: bool,
-    /// All that left.
+    /// All messages sent.
     letters: Vec<Letter>,
-    /// Whether the replica is other than it was.
+    /// Whether the node's state changed.
     changed: bool,
 }
 
@@ -63,8 +63,7 @@ impl<'a> Doing<'a> {
         }
     }
 
-    /// Something happens to the replica; then all that it wants done is done. Returns whether anything
-    /// is other than it was.
+    /// Runs `act` on the node and processes its outputs. Returns whether the model's state changed.
     pub(crate) fn with(&mut self, act: impl FnOnce(&mut Raft)) -> Result<bool, Broken> {
         let mut host = Host::clone(self.state.host(self.node));
         let digest = host.digest;
@@ -89,12 +88,12 @@ impl<'a> Doing<'a> {
         Ok(self.changed || self.sent)
     }
 
-    /// If a step has left the replica as it was: what it has sent.
+    /// The messages sent, if the node itself is unchanged.
     pub(crate) fn only_answers(self) -> Option<Vec<Letter>> {
         (!self.changed).then_some(self.letters)
     }
 
-    /// The oldest batch becomes durable.
+    /// Persists the node's oldest batch.
     pub(crate) fn complete_write(&mut self) -> Result<bool, Broken> {
         let mut host = Host::clone(self.state.host(self.node));
         let before = Before::of(&host.raft);
@@ -108,14 +107,14 @@ impl<'a> Doing<'a> {
         Ok(true)
     }
 
-    /// The node is as it is now; what that makes void is forgotten.
+    /// Stores the updated node, and drops the messages and votes that have become irrelevant.
     fn settle(&mut self, host: Host) {
         self.state.network.forget_dead(self.node, &host);
         self.state.place(self.node, host);
         self.forget_votes();
     }
 
-    /// The process dies. Of what is not durable the first `survive` operations are on the disk.
+    /// Crashes the node. The first `survive` of its pending operations reach the disk.
     pub(crate) fn crash(&mut self, survive: usize) -> Result<Host, Broken> {
         let mut host = Host::clone(self.state.host(self.node));
         if survive < host.unsynced() {
@@ -180,13 +179,14 @@ impl<'a> Doing<'a> {
             }
             self.letters.push(letter);
         }
-        // What is committed is judged by the commit index; the state machine is nobody's here.
+        // Commits are checked through the commit index. The model has no state machine to apply
+        // them to.
         host.raft.take_restored();
         host.raft.pass_committed();
         Ok(())
     }
 
-    /// Whether it has come to lead, or to know that more is committed.
+    /// Checks and records a new leadership or an advanced commit index.
     fn look(&mut self, host: &Host, before: &Before) -> Result<(), Broken> {
         let raft = &host.raft;
         let leads = raft.is_leader().then(|| raft.term());
@@ -206,13 +206,16 @@ impl<'a> Doing<'a> {
         }
         let commit = raft.commit();
         if leads.is_some() && commit > before.commit && raft.term_at(commit) != leads {
-            let what = format!("{:?} commits {commit}, of an earlier term, by itself", self.node);
+            let what = format!(
+                "{:?} commits entry {commit} from an earlier term by counting acknowledgements",
+                self.node
+            );
             return Err(Law::CommittedByQuorum.broken(what));
         }
         Ok(())
     }
 
-    /// Whether somebody asked this node to campaign in the term before.
+    /// Whether this node campaigned for `term` because of a leadership transfer.
     fn asked_to_lead(&self, term: Term) -> bool {
         self.state.network.letters().any(|letter| {
             let asks = matches!(letter.message.body, Body::Vote { transfer: true, .. });
@@ -223,12 +226,16 @@ impl<'a> Doing<'a> {
     fn committed(&mut self, host: &Host, before: &Before, index: Index) -> Result<(), Broken> {
         let raft = &host.raft;
         let Some(entry) = raft.entry(index).cloned() else {
-            let what = format!("{:?} commits {index}, which it does not hold", self.node);
+            let what = format!("{:?} commits entry {index}, which is not in its log", self.node);
             return Err(Law::CommittedOnce.broken(what));
         };
         if let Some(held) = self.state.history.committed.get(&index) {
-            let what =
-                || format!("{:?} is committed, {:?} commits {entry:?}", held.entry, self.node);
+            let what = || {
+                format!(
+                    "{:?} is already committed, but {:?} commits {entry:?}",
+                    held.entry, self.node
+                )
+            };
             return refuse((held.entry != entry).then(|| Law::CommittedOnce.broken(what())));
         }
         let memberships = [before.membership.clone(), raft.membership().clone()];
@@ -241,7 +248,8 @@ impl<'a> Doing<'a> {
             }
         };
         if !raft.is_leader() || !memberships.iter().any(|m| is_enough(m, holds)) {
-            let what = format!("{:?} commits {entry:?}, which no quorum holds", self.node);
+            let what =
+                format!("{:?} commits {entry:?}, which is not durable on a quorum", self.node);
             return Err(Law::CommittedByQuorum.broken(what));
         }
         self.mark_committed(&entry.payload, raft.term());
@@ -265,7 +273,8 @@ impl<'a> Doing<'a> {
         }
     }
 
-    /// Votes count only for a candidate, and nobody is one in a term below that on its disk.
+    /// Drops the votes of terms below every node's durable term, in which no node can be a
+    /// candidate.
     fn forget_votes(&mut self) {
         let terms = self.state.hosts.iter().map(|(_, host)| host.durable().hard_state.term);
         let open = terms.min().unwrap_or_default();
@@ -281,7 +290,7 @@ fn refuse(broken: Option<Broken>) -> Result<(), Broken> {
     broken.map_or(Ok(()), Err)
 }
 
-/// A disk that holds the log's first entry, and what else a world says.
+/// An initial disk with the first entry, plus the state that `more` specifies.
 pub(crate) fn founded(node: NodeId, membership: Membership, more: Option<&Disk>) -> Recovered {
     let first = Entry { index: Index(1), term: Term(1), payload: Payload::Membership(membership) };
     let (term, vote) = more.map_or((1, None), |more| (more.term, Some(NodeId(more.vote))));

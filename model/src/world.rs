@@ -1,4 +1,4 @@
-//! Worlds: who is there at first, and how often what may happen.
+//! A *world* defines a small cluster's initial state and bounds the events that may occur.
 
 use std::collections::BTreeSet;
 
@@ -7,62 +7,62 @@ use quorate_core::raft::{Change, ConfigVersion, Half, Membership, NodeId};
 use crate::laws::Mark;
 use crate::worlds::WORLDS;
 
-/// How often things may still happen. What needs no budget: deliveries and completed writes.
+/// How often each event may still occur. Deliveries and write completions are unlimited.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Budget {
-    /// Election time-outs, of all nodes together.
+    /// Election timeouts, over all nodes.
     pub timeouts: u8,
     /// Rounds of heartbeats.
     pub heartbeats: u8,
-    /// Leaders that find that no quorum has answered them.
+    /// Check-quorum failures.
     pub silences: u8,
     /// Entries that clients propose.
     pub proposals: u8,
-    /// Changes of membership that a leader takes up.
+    /// Membership changes.
     pub changes: u8,
-    /// Leaders that are told to hand over.
+    /// Leadership transfers.
     pub transfers: u8,
     /// Crashes, each with a restart.
     pub crashes: u8,
 }
 
-/// What a voter's disk holds at first.
+/// The initial content of a voter's disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Disk {
-    /// Its term.
+    /// The current term.
     pub term: u64,
-    /// Its vote in that.
+    /// The node voted for in that term.
     pub vote: u128,
-    /// The terms of its entries, from the second on.
+    /// The terms of the entries, starting at index 2.
     pub entries: &'static [u64],
 }
 
 /// A small cluster and its bounds.
 #[derive(Clone, Debug)]
 pub struct World {
-    /// What it is chosen by.
+    /// The name on the command line.
     pub name: &'static str,
-    /// What it is for.
+    /// A short description.
     pub about: &'static str,
-    /// Who votes at first. The first breaks ties.
+    /// The initial voters. The first is the tie-breaker.
     pub voters: &'static [u128],
-    /// Who receives the log without a vote at first, with an empty disk.
+    /// The initial learners, which start with empty disks.
     pub learners: &'static [u128],
-    /// Whether the first voter leads at first, its first entry committed and known everywhere.
+    /// Whether the first voter starts as leader, with its first entry committed everywhere.
     pub led: bool,
-    /// What the voters' disks hold behind the first entry, if it is more: nothing that is committed.
+    /// Each voter's initial disk, if it holds uncommitted entries beyond the first.
     pub disks: &'static [Disk],
-    /// Whether a message takes one entry only.
+    /// Whether each append carries at most one entry.
     pub one_by_one: bool,
-    /// Nobody campaigns for a term above this.
+    /// The highest term in which a node may campaign.
     pub terms_max: u64,
-    /// Whether writes take time.
+    /// Whether writes complete in separate transitions.
     pub slow_disks: bool,
-    /// Who votes after the change, if there is to be one. The first breaks ties.
+    /// The voters after the membership change, or empty for none. The first is the tie-breaker.
     pub change_to: &'static [u128],
-    /// How often things may happen.
+    /// The event budget.
     pub budget: Budget,
-    /// What must be reached: a search that never got there has shown nothing.
+    /// The coverage marks that a search must reach to be meaningful.
     pub expected: &'static [Mark],
 }
 
@@ -74,33 +74,33 @@ fn half(voters: &[u128]) -> Half {
 }
 
 impl World {
-    /// All worlds, the small ones first.
+    /// All worlds, smallest first.
     #[must_use]
     pub fn all() -> &'static [Self] {
         &WORLDS
     }
 
-    /// The world of this name.
+    /// Looks up a world by name.
     #[must_use]
     pub fn named(name: &str) -> Option<&'static Self> {
         WORLDS.iter().find(|world| world.name == name)
     }
 
-    /// Whether all its states are found within seconds.
+    /// Whether a complete search takes only seconds.
     #[must_use]
     pub fn is_small(&self) -> bool {
         let small = ["contention", "two-removal", "two-crash", "vote", "learner", "diverged"];
         small.contains(&self.name) || self.name == "replication-1"
     }
 
-    /// Everybody who is ever there.
+    /// All nodes that ever take part.
     #[must_use]
     pub fn nodes(&self) -> BTreeSet<NodeId> {
         let all = self.voters.iter().chain(self.learners).chain(self.change_to);
         all.copied().map(NodeId).collect()
     }
 
-    /// The membership that the log begins with.
+    /// The initial membership.
     #[must_use]
     pub fn membership(&self) -> Membership {
         Membership {
@@ -111,7 +111,7 @@ impl World {
         }
     }
 
-    /// The change of membership, if there is to be one: whoever was there and does not vote is out.
+    /// The world's membership change, if any. It removes every node that is not a new voter.
     #[must_use]
     pub fn change(&self) -> Option<Change> {
         let (half, learners) = (half(self.change_to), BTreeSet::new());

@@ -1,4 +1,4 @@
-//! The worlds there are.
+//! The predefined worlds.
 
 use crate::laws::Mark;
 use crate::world::{Budget, Disk, World};
@@ -13,7 +13,7 @@ const NONE: Budget = Budget {
     crashes: 0,
 };
 
-/// Three voters, the first of which leads in term 2.
+/// Three voters, of which the first leads in term 2.
 const THREE: World = World {
     name: "",
     about: "",
@@ -29,7 +29,7 @@ const THREE: World = World {
     expected: &[Mark::Elected],
 };
 
-/// Two leaders have each written an entry that nobody else has, the second elected by the one in between.
+/// Nodes 1 and 3 each led a term and have an entry that no other node has. Node 2 voted for node 3.
 const DIVERGED: World = World {
     led: false,
     disks: &[
@@ -44,7 +44,7 @@ const DIVERGED: World = World {
 pub(crate) static WORLDS: [World; 18] = [
     World {
         name: "contention",
-        about: "two of three campaigns at once for one term",
+        about: "three voters, two campaigns for the same term",
         led: false,
         terms_max: 2,
         budget: Budget { timeouts: 2, ..NONE },
@@ -53,7 +53,7 @@ pub(crate) static WORLDS: [World; 18] = [
     },
     World {
         name: "two-removal",
-        about: "two voters, the leader removes itself, resigns, one election",
+        about: "two voters, the leader removes itself and steps down, one election",
         voters: &[1, 2],
         change_to: &[2],
         terms_max: 3,
@@ -86,7 +86,7 @@ pub(crate) static WORLDS: [World; 18] = [
     },
     World {
         name: "vote",
-        about: "slow disks, one that may crash after it has voted, two campaigns for a term",
+        about: "two voters, slow disks, two campaigns for the same term, a crash",
         led: false,
         voters: &[1, 2],
         terms_max: 2,
@@ -97,7 +97,7 @@ pub(crate) static WORLDS: [World; 18] = [
     },
     World {
         name: "learner",
-        about: "three voters and a learner, an entry, nobody campaigns",
+        about: "three voters and a learner, an entry, no election",
         learners: &[4],
         terms_max: 2,
         budget: Budget { proposals: 1, ..NONE },
@@ -106,7 +106,7 @@ pub(crate) static WORLDS: [World; 18] = [
     },
     World {
         name: "diverged",
-        about: "three different logs, one election, entries one by one",
+        about: "three diverged logs, one election, one entry per append",
         terms_max: 4,
         budget: Budget { timeouts: 2, ..NONE },
         expected: &[Mark::Elected, Mark::Truncated],
@@ -114,7 +114,7 @@ pub(crate) static WORLDS: [World; 18] = [
     },
     World {
         name: "transfer",
-        about: "an entry, a hand-over",
+        about: "an entry, a leadership transfer",
         terms_max: 3,
         budget: Budget { transfers: 1, proposals: 1, ..NONE },
         expected: &[Mark::Elected, Mark::Committed, Mark::HandedOver],
@@ -122,7 +122,7 @@ pub(crate) static WORLDS: [World; 18] = [
     },
     World {
         name: "resignation",
-        about: "an entry, a leader that resigns, one election",
+        about: "an entry, a leader that steps down, one election",
         terms_max: 3,
         budget: Budget { timeouts: 1, silences: 1, proposals: 1, ..NONE },
         expected: &[Mark::Elected, Mark::Committed, Mark::Resigned],
@@ -165,7 +165,7 @@ pub(crate) static WORLDS: [World; 18] = [
     },
     World {
         name: "crash-vote",
-        about: "slow disks, nobody leads, two campaigns for a term, a crash",
+        about: "slow disks, no initial leader, two campaigns for the same term, a crash",
         led: false,
         terms_max: 2,
         slow_disks: true,
@@ -189,7 +189,7 @@ pub(crate) static WORLDS: [World; 18] = [
     },
     World {
         name: "replacement",
-        about: "a voter makes way for a learner, one election",
+        about: "a learner replaces a voter, one election",
         terms_max: 3,
         learners: &[4],
         change_to: &[2, 1, 4],
@@ -209,7 +209,8 @@ pub(crate) static WORLDS: [World; 18] = [
     },
     World {
         name: "everything",
-        about: "two entries, a removal, a hand-over, a resignation, heartbeats, two elections, slow disks, a crash",
+        about: "two entries, a removal, a leadership transfer, a step-down, heartbeats, two \
+             elections, slow disks, a crash",
         terms_max: 4,
         slow_disks: true,
         change_to: &[2, 1],

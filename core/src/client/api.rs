@@ -1,4 +1,4 @@
-//! What goes into a client's machine and what comes out of it.
+//! Inputs, outputs, configuration and wire messages of the client state machine.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,57 +12,57 @@ use crate::engine::{Position, Rows, Transaction};
 use crate::ids::{LogId, NodeId};
 use crate::shard::{Reply, ShardError, ShardId, SqlKind, Token, TransactionId};
 
-/// A connection to a server, as the client numbers them; never used twice.
+/// Identifies a connection to a server. Assigned by the client and never reused.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
 )]
 pub struct ConnectionId(pub u64);
 
-/// A request of the application, as it numbers them; never used twice.
+/// Identifies an application request. Assigned by the application and never reused.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
 )]
 pub struct TicketId(pub u64);
 
-/// Which server is asked.
+/// How the client chooses the server for a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Strategy {
-    /// The one in use, for as long as it is there.
+    /// Stay with the current server until it fails.
     #[default]
     Sticky,
-    /// The one in use; each new connection goes to the next in turn.
+    /// Stay with the current server; each new connection goes to the next server in turn.
     RoundRobinConnect,
-    /// Each request goes to the next in turn, over connections to all of them.
+    /// Keep connections to all servers and send each request to the next one in turn.
     RoundRobinRequest,
 }
 
-/// How a client behaves.
+/// Client settings.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ClientConfig {
-    /// Where to begin: any server tells of all others.
+    /// Initial server addresses. The client learns the other servers from any one of them.
     pub seeds: Vec<SocketAddr>,
-    /// Which server is asked.
+    /// How servers are chosen.
     pub strategy: Strategy,
-    /// The data centre that the client is in: its servers come first.
+    /// The client's data centre. Servers in it are preferred.
     pub data_center: Option<String>,
-    /// Requests that may be under way or wait; one more is refused.
+    /// Maximum number of queued and in-flight requests. Further requests are rejected.
     pub requests_max: usize,
-    /// How often a server is asked whether it is there.
+    /// Interval between pings on each connection.
     pub ping: Duration,
-    /// A server of which nothing is heard for so long is left for another. Part of a message counts:
-    /// [`Input::Moving`].
+    /// The client fails over if it receives nothing from a server for this long. Progress on a
+    /// large message counts as activity: see [`Input::Moving`].
     pub silence: Duration,
-    /// How long a connection may take before the next server is tried beside it.
+    /// How long to wait for a connection attempt before dialling the next server in parallel.
     pub stagger: Duration,
-    /// The first wait before something is tried again; it doubles up to `retry_max`, and is drawn from
-    /// its second half.
+    /// Initial retry delay. It doubles after each failure up to `retry_max`; jitter reduces the
+    /// actual delay by up to half.
     pub retry: Duration,
-    /// The longest wait before something is tried again.
+    /// Maximum retry delay.
     pub retry_max: Duration,
 }
 
 impl ClientConfig {
-    /// The usual times, beginning at these servers.
+    /// Default settings with the given seed addresses.
     #[must_use]
     pub fn new(seeds: Vec<SocketAddr>) -> Self {
         Self {
@@ -78,51 +78,53 @@ impl ClientConfig {
         }
     }
 
-    /// How long one server is given for a request: one that is cut off from the others knows nothing
-    /// better than to wait.
+    /// Timeout of one attempt on one server. Without it, a server partitioned from the cluster
+    /// would hold the request until its deadline.
     pub(super) fn attempt(&self) -> Duration {
         self.silence * 2
     }
 }
 
-/// What a read of a client must have seen.
+/// The consistency level of a client's read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Reading {
-    /// What this client has written and read before; all that was acknowledged to anybody, if the
-    /// database's `readQuorum` is above 1.
+    /// Reflects this client's earlier reads and writes. If the database's `readQuorum` is above 1,
+    /// the read is also linearizable.
     #[default]
     Session,
-    /// Whatever the copy has that is asked.
+    /// Reads the queried copy as it is, which may be stale.
     Local,
-    /// All that was acknowledged to anybody before.
+    /// Reflects every write that was acknowledged to any client before the read began.
     Linearizable,
-    /// What this client has written and read before, and what the token stands for: somebody for whom
-    /// it asks has seen that elsewhere.
+    /// Reflects this client's earlier reads and writes, and at least the position in the token.
+    /// Used when the caller obtained the token through another client.
     Since(Token),
 }
 
-/// What to do.
+/// The operation that a [`Request`] performs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// It writes, or may: done once.
+    /// A transaction that may write. Applied exactly once, even if it is retried.
     Write,
-    /// It only reads.
+    /// A read-only transaction.
     Read(Reading),
-    /// There is none: an interactive transaction is begun at the shard's owner. While it is open no
-    /// other writes, and the owner ends it when it takes too long.
+    /// Begins an interactive transaction on the shard's owner. Takes no statements. An open
+    /// transaction blocks all other writes to the shard, so the owner aborts it if it takes too
+    /// long.
     Begin,
-    /// The next statements of an interactive transaction, each run once. If the outcome is not known
-    /// the transaction is undone: [`ShardError::TransactionLost`]. After any other error it is open
-    /// still, and nothing of the statement that failed is left.
+    /// Runs the next statements of an interactive transaction, without retries. If the outcome is
+    /// unknown, the transaction is rolled back with [`ShardError::TransactionLost`]. After any
+    /// other error it stays open, and only the failed statement is rolled back.
     Step(TransactionId),
-    /// There is none: an interactive transaction is committed, once. After an error it is not open.
+    /// Commits an interactive transaction exactly once. Takes no statements. After an error the
+    /// transaction is closed.
     Finish(TransactionId),
-    /// There is none: an interactive transaction is undone.
+    /// Rolls back an interactive transaction. Takes no statements.
     Abandon(TransactionId),
 }
 
 impl Kind {
-    /// Whether something of it may stay, so that its outcome matters once it was sent.
+    /// Whether the request can commit data, so that its outcome matters once it has been sent.
     pub(super) fn is_for_good(self) -> bool {
         match self {
             Self::Write | Self::Finish(_) => true,
@@ -131,179 +133,182 @@ impl Kind {
     }
 }
 
-/// A request of the application.
+/// A request from the application.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Request {
-    /// The database.
+    /// Database name.
     pub database: String,
-    /// Its shard; `None`: the main one.
+    /// Shard name; `None` for the main shard.
     pub shard: Option<String>,
-    /// What to run.
+    /// The statements to run.
     pub transaction: Transaction,
-    /// What to do.
+    /// The operation.
     pub kind: Kind,
-    /// How long to try.
+    /// Total time allowed, including retries.
     pub timeout: Duration,
 }
 
-/// What came of a request.
+/// The result of a [`Request`].
 pub type Answer = Result<Done, ClientError>;
 
-/// A request is done.
+/// The response to a successful [`Request`].
 #[derive(Clone, PartialEq, Debug)]
 pub struct Done {
-    /// Where the shard's log stood; nowhere in the midst of an interactive transaction.
+    /// The shard's log position when the request ran. Zero inside an interactive transaction.
     pub at: Position,
-    /// Of which shard; `None`: the server could not say any more.
+    /// The shard that served the request, if the server could still identify it.
     pub of: Option<ShardId>,
     /// The result of each statement.
     pub rows: Vec<Rows>,
-    /// To [`Kind::Begin`]: the transaction that is open.
+    /// The new transaction, in response to [`Kind::Begin`].
     pub transaction: Option<TransactionId>,
 }
 
-/// Why a request was not done, or not certainly.
+/// Why a request failed or has an unknown outcome.
 #[derive(Clone, PartialEq, Debug, Error)]
 pub enum ClientError {
-    /// Nothing is left of it: a server said why. Or, as [`ShardError::CommittedBelowQuorum`], it is
-    /// done.
+    /// A server reported an error. The request was not applied, unless the error says that it was,
+    /// as [`ShardError::CommittedBelowQuorum`] does.
     #[error(transparent)]
     Shard(ShardError),
-    /// Nothing was done in the time that it had.
-    #[error("it was not done in the time that it had: {last}")]
+    /// The deadline passed and the request was not applied.
+    #[error("request timed out and was not applied: {last}")]
     TimedOut {
-        /// What stood in the way last.
+        /// The most recent failure.
         last: String,
     },
-    /// It may be done or not: it was sent, and no server could say what became of it.
-    #[error("whether it was done is not known: {last}")]
+    /// The request was sent, but no server could report whether it was applied.
+    #[error("request outcome is unknown; it may or may not have been applied: {last}")]
     OutcomeUnknown {
-        /// What stood in the way last.
+        /// The most recent failure.
         last: String,
     },
-    /// It was not begun: too many are under way.
-    #[error("too many requests are under way")]
+    /// The request was not sent because too many are in flight.
+    #[error("too many requests in flight; the request was not sent")]
     Busy,
-    /// No server wants this client.
-    #[error("the server refuses this client: {0}")]
+    /// All known servers rejected this client.
+    #[error("the server rejected this client: {0}")]
     Refused(String),
-    /// The client may not do this. Nothing was done.
-    #[error("this client may not do that: {0}")]
+    /// The client lacks permission. The request was not applied.
+    #[error("permission denied: {0}")]
     Denied(String),
 }
 
-/// What a client sends to a server.
-#[expect(clippy::large_enum_variant, reason = "nearly all that is sent is of the large one")]
+/// A message from a client to a server.
+#[expect(clippy::large_enum_variant, reason = "nearly all messages are the large variant")]
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum ToServer {
-    /// Run this; answered once by [`ToClient::Reply`].
+    /// Runs a transaction. The server responds once, with [`ToClient::Reply`] or
+    /// [`ToClient::Denied`].
     Sql {
-        /// Names it on this connection.
+        /// Request ID, unique on this connection.
         id: u64,
-        /// The database.
+        /// Database name.
         database: String,
-        /// Its shard; `None`: the main one.
+        /// Shard name; `None` for the main shard.
         shard: Option<String>,
-        /// What to run.
+        /// The statements to run.
         transaction: Transaction,
-        /// How.
+        /// The operation.
         kind: SqlKind,
-        /// How long the answer is waited for.
+        /// How long the server may take to respond, in milliseconds.
         timeout_ms: u32,
     },
-    /// Are you there?
+    /// Liveness check. The server echoes the number in [`ToClient::Pong`].
     Ping(u64),
 }
 
-/// What a server sends to a client.
+/// A message from a server to a client.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum ToClient {
-    /// The first: whom the client has reached.
+    /// The first message on an accepted connection.
     Welcome {
-        /// Which node.
+        /// The server's node ID.
         node: NodeId,
     },
-    /// The first, and the last: the client is not wanted.
+    /// The only message on a rejected connection.
     Refused {
-        /// Why.
+        /// Why the client was rejected.
         reason: String,
-        /// Another server would say the same.
+        /// Whether other servers are expected to reject the client too.
         final_: bool,
     },
-    /// The cluster has changed, or this is how it is.
+    /// The current cluster layout. Sent after the welcome and on every change.
     Layout(Layout),
-    /// Which copies are not whole, and how far they are, by log and server: when one comes or goes, and
-    /// every second while one makes progress. Before the first there are none, as far as the server knows.
+    /// Status of the copies that are not healthy, by log and server. Sent when the set changes, and
+    /// every second while a sync makes progress. Until the first such message, the server knows of
+    /// none.
     Copies(Vec<(LogId, NodeId, CopyReport)>),
-    /// To [`ToServer::Sql`].
+    /// Response to [`ToServer::Sql`].
     Reply {
-        /// As it was asked.
+        /// The request's ID.
         id: u64,
-        /// The answer.
+        /// The result.
         reply: Reply,
-        /// Of which shard; `None`: nobody was asked.
+        /// The shard that served the request; `None` if it never reached one.
         of: Option<ShardId>,
     },
-    /// To [`ToServer::Sql`]: this client may not do that. Nothing was done.
+    /// Response to [`ToServer::Sql`] if the client lacks permission. The request was not applied.
     Denied {
-        /// As it was asked.
+        /// The request's ID.
         id: u64,
-        /// Why.
+        /// Why permission was denied.
         reason: String,
     },
-    /// To [`ToServer::Ping`].
+    /// Response to [`ToServer::Ping`].
     Pong(u64),
 }
 
-/// What happens to a client.
+/// An input to the client state machine.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Input {
-    /// Time has passed: see [`super::Client::next_timeout`].
+    /// The time returned by [`super::Client::next_timeout`] has been reached.
     Timer,
-    /// The application asks; answered once by [`Output::Answer`].
+    /// The application submits a request. It gets exactly one [`Output::Answer`].
     Request(TicketId, Request),
-    /// The application waits no longer; nothing is answered. A write may be done.
+    /// The application cancels a request, and gets no response. A write may still be applied.
     Forget(TicketId),
-    /// A server has sent something.
+    /// A message arrived from a server.
     Received(ConnectionId, ToClient),
-    /// Part of a long message has come from a server, or gone to it: it is there, and whatever else is on
-    /// its way comes after that. Told from time to time, for a message that takes long.
+    /// Part of a large message was sent or received. This shows that the server is alive, and that
+    /// messages queued behind it will be late. Reported periodically while the message is in
+    /// transit.
     Moving(ConnectionId),
-    /// A connection was not made, or is gone; nothing comes of it any more.
+    /// A connection attempt failed or a connection closed. No further input refers to it.
     Closed(ConnectionId),
-    /// What the servers were called is found at these addresses now.
+    /// The seed host names now resolve to these addresses.
     Seeds(Vec<SocketAddr>),
 }
 
-/// What a client wants.
+/// An action that the client's driver must perform.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Output {
-    /// To be connected; answered by what it receives, or by [`Input::Closed`].
+    /// Open a connection. Followed by [`Input::Received`] or [`Input::Closed`].
     Dial(ConnectionId, SocketAddr),
-    /// To send.
+    /// Send a message.
     Send(ConnectionId, ToServer),
-    /// To close: there is no answer.
+    /// Close a connection. No input confirms this.
     Close(ConnectionId),
-    /// The application's answer.
+    /// Deliver a request's result to the application.
     Answer(TicketId, Answer),
-    /// Something to tell.
+    /// Notify the application.
     Event(Event),
 }
 
-/// Something worth telling.
+/// A change that the application may want to observe.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Event {
-    /// The server in use is another one; `None`: there is none.
+    /// The current server changed; `None` if the client is disconnected.
     Using(Option<NodeId>),
-    /// The cluster is another one, or looks otherwise.
+    /// The layout changed, or now describes a different cluster.
     Layout(Layout),
-    /// Which copies are not whole, by log and server, as the server in use knows.
+    /// The copies that are not healthy, by log and server, according to the current server.
     Copies(Vec<(LogId, NodeId, CopyReport)>),
-    /// A server does not want this client.
+    /// A server rejected this client.
     Refused {
-        /// Why.
+        /// Why the client was rejected.
         reason: String,
-        /// Another server would say the same: none is tried for a while.
+        /// All known servers reject the client, so it pauses before it dials again.
         final_: bool,
     },
 }

@@ -1,8 +1,9 @@
-//! What was sent to servers and is not answered, and what becomes of it when no answer can come.
+//! Tracks messages that await a response, and retries them when their connection fails.
 //!
-//! A server answers all that it is asked, when its time is up at the latest, or when a statement ends that
-//! runs then. One that is there and does not hangs, with a disk that answers nothing for example. It is left
-//! like one that is gone: another may own the shard by now.
+//! A healthy server responds to every request by its timeout, or when the statement running at that
+//! time ends. A server that answers pings but misses this deadline is hung, for example on an
+//! unresponsive disk. The client fails over as if it had crashed, because another server may own
+//! the shard by now.
 
 use std::time::Duration;
 
@@ -14,24 +15,24 @@ use crate::marks::sometimes;
 use crate::shard::SqlKind;
 use crate::time::Time;
 
-/// For whom an answer is.
+/// The purpose of an in-flight message: an application request, or opening a session.
 #[derive(Debug)]
 pub(super) enum Flight {
     Request(TicketId),
     Session(Of),
 }
 
-/// What was sent, and is not answered.
+/// A message that awaits a response.
 #[derive(Debug)]
 pub(super) struct Sent {
     pub(super) over: ConnectionId,
     flight: Flight,
-    /// By when a server that can answer has done so.
+    /// The latest time at which a healthy server responds.
     pub(super) by: Time,
 }
 
 impl Requests {
-    /// What is on its way over a connection is held up.
+    /// Extends the response deadline of all messages in flight on `connection`.
     pub(super) fn come_later(&mut self, connection: ConnectionId, by: Duration) {
         for sent in self.flights.values_mut().filter(|sent| sent.over == connection) {
             sent.by = sent.by + by;
@@ -40,7 +41,7 @@ impl Requests {
 }
 
 impl Client {
-    /// Sends something to a server, which is given so long; under which number.
+    /// Sends a request with the server-side timeout `left`, and returns its wire ID.
     pub(super) fn transmit(
         &mut self,
         connection: ConnectionId,
@@ -57,7 +58,7 @@ impl Client {
         id
     }
 
-    /// What a server answers, if it was sent over that connection.
+    /// Removes and returns the in-flight message with this ID, if it was sent on `connection`.
     pub(super) fn landed(&mut self, connection: ConnectionId, number: u64) -> Option<Flight> {
         self.servers.has_answered(connection, number);
         let flights = &mut self.requests.flights;
@@ -65,19 +66,21 @@ impl Client {
         flights.remove(&number).map(|sent| sent.flight)
     }
 
-    /// Whether a server that is there cannot answer what it was asked.
+    /// Whether the server has missed a response deadline.
     pub(super) fn hangs(&self, connection: ConnectionId) -> bool {
         let late = |by: Time| self.now >= by;
         self.servers.owes(connection).is_some_and(late)
             || self.requests.flights.values().any(|sent| sent.over == connection && late(sent.by))
     }
 
-    /// Whether there is anything that a server has not answered.
+    /// Whether any message on `connection` awaits a response.
     pub(super) fn is_waited_for(&self, connection: ConnectionId) -> bool {
         self.requests.flights.values().any(|sent| sent.over == connection)
     }
 
-    /// A server is not asked any more: what may be sent twice is sent to another, though it may be done.
+    /// Moves in-flight messages off a connection that is being retired. Writes, commits, rollbacks
+    /// and session requests are safe to send twice and are retried elsewhere. Reads and the other
+    /// steps of interactive transactions finish where they are.
     pub(super) fn hand_over(&mut self, connection: ConnectionId) {
         let all = &self.requests.all;
         let stays = |flight: &Flight| match flight {
@@ -91,7 +94,7 @@ impl Client {
         self.sent_in_vain(gone);
     }
 
-    /// A connection is gone: what was on its way may be done.
+    /// Handles a closed connection. Requests that were in flight on it may have been applied.
     pub(super) fn requests_lost(&mut self, connection: ConnectionId) {
         self.requests.orphans.retain(|_, (of, _)| *of != connection);
         let gone = self.requests.flights.extract_if(.., |_, sent| sent.over == connection);
@@ -118,7 +121,7 @@ impl Client {
         pending.with = None;
         if let Kind::Step(_) = pending.request.kind {
             sometimes!(TransactionLost);
-            let why = "the connection to the server was lost in the midst of it";
+            let why = "the connection to the server was lost while a statement was running";
             self.lose_transaction(ticket, why);
             return;
         }
@@ -128,8 +131,8 @@ impl Client {
     }
 }
 
-/// How long it may go on running when the time is up that a server was given for it. What may run for longer
-/// than usual ends when that is up.
+/// How long a request may keep running after its server-side timeout: the default time limit of a
+/// statement. Statements that are allowed to run longer are interrupted at the timeout itself.
 fn longest_run(kind: SqlKind) -> Duration {
     match kind {
         SqlKind::OpenSession | SqlKind::Begin | SqlKind::Finish(..) | SqlKind::Abandon(_) => {

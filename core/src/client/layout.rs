@@ -1,4 +1,4 @@
-//! What clients know of a cluster.
+//! The cluster layout: the client's view of servers, shards and owners.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -10,58 +10,60 @@ use crate::faults::{self, Fault};
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, LogId, NodeId, Term};
 use crate::marks::sometimes;
 
-/// A cluster as its clients see it: who is there, and who has what. Nothing in it is secret.
+/// A cluster's servers and the placement of its shards, as sent to clients. Contains no secrets.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Layout {
-    /// Which cluster; `None` before anything is known.
+    /// The cluster's ID; `None` until a layout has been received.
     pub cluster: Option<ClusterId>,
-    /// The version of the configuration that it is drawn from.
+    /// Version of the cluster configuration that this layout was derived from.
     pub version: ConfigVersion,
-    /// All servers, by name.
+    /// All servers, sorted by name.
     pub servers: Vec<LayoutServer>,
-    /// All shards, by database and name.
+    /// All shards, sorted by database and name.
     pub shards: Vec<LayoutShard>,
 }
 
-/// A server of the cluster.
+/// A server in a [`Layout`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LayoutServer {
-    /// Which node.
+    /// The server's node ID.
     pub node: NodeId,
-    /// Its name.
+    /// The server's name.
     pub name: String,
-    /// Where it listens for clients, if it does.
+    /// The server's client address, if it accepts clients.
     pub address: Option<SocketAddr>,
-    /// The data centres that it is listed in.
+    /// The data centres that list the server.
     pub data_centers: Vec<String>,
-    /// Whether it is there, as far as the configuration says.
+    /// Whether the cluster configuration marks the server as online.
     pub is_online: bool,
 }
 
-/// A shard of a database.
+/// A shard in a [`Layout`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LayoutShard {
-    /// Its database.
+    /// Database name.
     pub database: String,
-    /// Which one of that name.
+    /// Database ID, which distinguishes databases that have had the same name.
     pub id: DatabaseId,
-    /// Its name.
+    /// Shard name.
     pub name: String,
-    /// Its log.
+    /// The shard's Raft log.
     pub log: LogId,
-    /// Who was last known to own it.
+    /// The last known owner.
     pub owner: Option<NodeId>,
-    /// In which term of its log.
+    /// The Raft term in which `owner` leads.
     pub term: Term,
-    /// Whether reads are as configured linearizable: `readQuorum` is above 1.
+    /// Whether default reads are linearizable, because `readQuorum` is above 1.
     pub is_linearizable: bool,
-    /// The servers that have a copy, and what it is.
+    /// The servers that hold a copy, and each copy's status.
     pub copies: Vec<(NodeId, CopyStatus)>,
 }
 
 impl Layout {
-    /// Takes what a server has told. The document goes by its version, each owner by its term, so that
-    /// what comes late from a server that is behind takes nothing back. Whether anything is new.
+    /// Merges a layout received from a server, and returns whether anything changed.
+    ///
+    /// The higher configuration version wins, and for each shard the owner with the higher term. A
+    /// late message from a lagging server therefore cannot move the layout backwards.
     pub fn merge(&mut self, told: Self) -> bool {
         if told.cluster.is_none() {
             return false;
@@ -85,7 +87,7 @@ impl Layout {
         *self != before
     }
 
-    /// A shard by its database and name; without one the main shard.
+    /// Looks up a shard by database and name; `None` selects the main shard.
     #[must_use]
     pub fn shard(&self, database: &str, shard: Option<&str>) -> Option<&LayoutShard> {
         let shard = shard.unwrap_or(crate::configuration::MAIN);
@@ -97,20 +99,20 @@ impl Layout {
         self.shards.iter().map(|shard| shard.database.as_str()).collect()
     }
 
-    /// Who is called what: the name, or the start of the id for one that has left.
+    /// Returns the server's name, or its abbreviated ID if it is no longer a member.
     #[must_use]
     pub fn name_of(&self, node: NodeId) -> String {
         self.server(node).map_or_else(|| node.short(), |server| server.name.clone())
     }
 
-    /// What the server is called that listens for clients there.
+    /// Returns the name of the server with this client address.
     #[must_use]
     pub fn name_at(&self, address: SocketAddr) -> Option<&str> {
         let mut servers = self.servers.iter();
         servers.find(|server| server.address == Some(address)).map(|server| server.name.as_str())
     }
 
-    /// A server by its node.
+    /// Looks up a server by node ID.
     #[must_use]
     pub fn server(&self, node: NodeId) -> Option<&LayoutServer> {
         self.servers.iter().find(|server| server.node == node)

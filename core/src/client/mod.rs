@@ -1,25 +1,23 @@
-//! The client's end: a pure machine that finds servers, asks them, and goes on with another when one
-//! is gone, without an error and without doing anything twice.
+//! The client as a pure state machine. It discovers servers, sends requests and fails over
+//! transparently, without applying a write twice.
 //!
-//! It is driven like a node: [`Client::handle`], [`Client::poll_output`], [`Client::next_timeout`]. What
-//! must hold:
+//! It is driven like a node, through [`Client::handle`], [`Client::poll_output`] and
+//! [`Client::next_timeout`].
 //!
-//! * Each request is answered once, by its deadline.
-//! * A write is sent with the same session and sequence for as long as its outcome is open, to whatever
-//!   server; it is told as not done only if it never was sent, or a server has said what became of it.
-//!   What was sent, and of which no server could say anything, is [`ClientError::OutcomeUnknown`].
-//! * A session that a server does not know any more is replaced; a request that may have run in it is
-//!   not sent in another.
-//! * Whoever reads by the usual consistency sees what this client wrote and read before, whichever
-//!   server it asks ([`Reading::Session`]).
-//! * Nothing is kept without a bound: requests, connections, unanswered sequences.
+//! # Invariants
 //!
-//! The server's end of a connection is here too ([`Service`]), and what it tells ([`Layout::of`]).
+//! * Each request gets exactly one result, by its deadline.
+//! * A write keeps its session and sequence number across retries and servers until its outcome is
+//!   known. It is reported as not applied only if it was never sent or a server confirmed that.
+//!   Otherwise the result is [`ClientError::OutcomeUnknown`].
+//! * An expired session is replaced, but a request that may have run in it is never resent in the
+//!   new one.
+//! * A read at the default level ([`Reading::Session`]) reflects this client's earlier reads and
+//!   writes, on any server.
+//! * All state is bounded: requests, connections and unacknowledged sequence numbers.
 //!
-//! Files: `api` what goes in and out · `layout` what is known of the cluster · `servers` connections and
-//! whom to ask · `requests` each on its way · `flights` what was sent and is not answered · `session`
-//! sequences and what is acknowledged · `transactions` those that run step by step · `serve` the server's
-//! end.
+//! This module also contains the server side of a client connection ([`Service`]) and builds the
+//! layout that servers send ([`Layout::of`]).
 
 mod api;
 mod flights;
@@ -51,44 +49,45 @@ use crate::faults::{self, Fault};
 use crate::ids::{LogId, NodeId};
 use crate::time::Time;
 
-/// How much a client keeps: all of it has bounds.
+/// The sizes of a client's collections, all of which are bounded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Held {
-    /// Requests that are not answered; at most [`ClientConfig::requests_max`].
+    /// Pending requests; at most [`ClientConfig::requests_max`].
     pub requests: usize,
-    /// What was sent and is not answered; at most twice as many.
+    /// Messages that await a response; at most twice the request limit.
     pub flights: usize,
-    /// Those of the requests that are to be sent as soon as there is a server.
+    /// Pending requests that will be sent as soon as a server is available.
     pub ready: usize,
-    /// Connections, those that are on their way included.
+    /// Connections, including those still being established.
     pub connections: usize,
-    /// Addresses of which it remembers something.
+    /// Addresses with recorded dial state.
     pub addresses: usize,
-    /// Shards with which it has a session, of those that there are, and others with which somebody wants
-    /// one or has wanted it a moment ago; of these at most three times as many as requests.
+    /// Session entries: one per existing shard with an open session, plus those that are being
+    /// opened or were requested recently. The latter number at most three times the request limit.
     pub sessions: usize,
-    /// Shards of which it has seen something, of databases that there are.
+    /// Shards of existing databases for which a log position is remembered.
     pub seen: usize,
 }
 
-/// A client of a cluster. See the module's documentation.
+/// The client state machine. See the module documentation.
 #[derive(Debug)]
 pub struct Client {
     config: ClientConfig,
     now: Time,
     rng: ChaCha8Rng,
     layout: Layout,
-    /// The copies that are not whole, as was told last.
+    /// The most recent report of copies that are not healthy.
     copies: Vec<(LogId, NodeId, CopyReport)>,
     servers: servers::Servers,
     requests: requests::Requests,
-    /// Why no server wants this client, when they were last asked.
+    /// The reason, if all servers rejected this client on the last attempt.
     refused: Option<String>,
     out: VecDeque<Output>,
 }
 
 impl Client {
-    /// A client that begins to connect at once. All that it draws comes from `seed`.
+    /// Creates a client, which starts connecting immediately. `seed` determines all of its random
+    /// choices.
     #[must_use]
     pub fn new(config: ClientConfig, seed: [u8; 32], now: Time) -> Self {
         let mut client = Self {
@@ -106,7 +105,7 @@ impl Client {
         client
     }
 
-    /// Something has happened. Drain [`Client::poll_output`] before the next.
+    /// Processes one input. Drain [`Client::poll_output`] before the next call.
     pub fn handle(&mut self, now: Time, input: Input) {
         self.now = now;
         match input {
@@ -121,7 +120,7 @@ impl Client {
         self.settle();
     }
 
-    /// What it wants next.
+    /// Returns the next action for the driver to perform.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.out.pop_front()
     }
@@ -131,24 +130,24 @@ impl Client {
     pub fn next_timeout(&self) -> Option<Time> {
         let due = [self.connections_due(), self.requests_due()];
         let due = due.into_iter().flatten().min()?;
-        // What could not be done now is looked at again soon.
+        // Work that is due but blocked is retried after 1 ms, to avoid a busy loop.
         Some(due.max(self.now + Duration::from_millis(1)))
     }
 
-    /// What is known of the cluster.
+    /// The latest known cluster layout.
     #[must_use]
     pub fn layout(&self) -> &Layout {
         &self.layout
     }
 
-    /// The copies that are not whole, by log and server, as the server in use knows, or the last one that
-    /// was.
+    /// The copies that are not healthy, by log and server, according to the current server (or the
+    /// previous one while disconnected).
     #[must_use]
     pub fn copies(&self) -> &[(LogId, NodeId, CopyReport)] {
         &self.copies
     }
 
-    /// How much it keeps at the moment.
+    /// The current sizes of the client's collections.
     #[must_use]
     pub fn held(&self) -> Held {
         self.count_held()
@@ -182,8 +181,8 @@ impl Client {
     }
 }
 
-/// How long to wait after so many failures in a row: the first wait doubled with each, and drawn from
-/// its second half, so that not all come back together.
+/// Returns the retry delay after `failures` consecutive failures: exponential backoff, with jitter
+/// over the upper half so that clients do not retry in lockstep.
 fn backoff((first, most): (Duration, Duration), failures: u32, rng: &mut ChaCha8Rng) -> Duration {
     let doubled = first.saturating_mul(1 << failures.saturating_sub(1).min(20));
     let whole = u64::try_from(doubled.min(most).as_micros()).unwrap_or(u64::MAX).max(2);

@@ -1,4 +1,4 @@
-//! Requests on their way.
+//! The life cycle of a client request: queueing, sessions, retries, deadlines and results.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -19,72 +19,71 @@ use crate::marks::sometimes;
 use crate::shard::{Consistency, Once, Reply, ShardError, ShardId, SqlKind, Token};
 use crate::time::Time;
 
-/// What was seen of databases that are gone is forgotten when something was seen of more than so many shards.
+/// Positions of dropped databases are forgotten only when more than this many shards are tracked.
 const SEEN_MANY: usize = 64;
-/// For so long a quorum may be missing before that is told: a cluster needs some six seconds to go on without a
-/// dynamic server that is lost.
+/// How long a lost quorum is retried before it is reported. A cluster needs about six seconds to
+/// continue without a failed dynamic server.
 const SHORT_FOR: Duration = Duration::from_secs(8);
 
-/// A shard by name.
+/// A database name and a shard name (`None` for the main shard).
 pub(super) type Of = (String, Option<String>);
 
 impl Request {
-    /// Of which shard it is.
     pub(super) fn of(&self) -> Of {
         (self.database.clone(), self.shard.clone())
     }
 }
 
-/// A request that is not answered yet.
+/// A request that has no result yet.
 #[derive(Debug)]
 pub(super) struct Pending {
     pub(super) request: Request,
     deadline: Time,
-    /// Where it is, and under which number on the wire.
+    /// The connection and wire ID, while the request is in flight.
     pub(super) with: Option<(ConnectionId, u64)>,
-    /// A write: under which name it is done once.
+    /// For a write, the session and sequence number that servers deduplicate it by.
     once: Option<(Name, u64)>,
-    /// It was sent, and what became of that is not known.
+    /// Whether an earlier attempt may have been applied.
     pub(super) doubtful: bool,
-    /// How often in a row it came to nothing.
+    /// Consecutive failed attempts.
     failures: u32,
-    /// What stood in the way last.
     last: Option<ShardError>,
-    /// Tried again at that time.
     again: Option<Time>,
-    /// Who could not do it last.
+    /// The connection on which the last attempt failed.
     but: Option<ConnectionId>,
 }
 
-/// Requests on their way.
+/// The client's pending requests, sessions and observed log positions.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
     pub(super) all: BTreeMap<TicketId, Pending>,
-    /// To be sent as soon as there is a server.
+    /// Requests to send as soon as a server is available.
     pub(super) ready: VecDeque<TicketId>,
-    /// Deadlines, and when something is tried again.
+    /// Deadlines and retry times.
     due: BTreeSet<(Time, TicketId)>,
-    /// Shards whose session may be asked for again.
+    /// When opening each shard's session may be retried.
     sessions_due: BTreeSet<(Time, Of)>,
-    /// What is not answered, by its number on the wire.
+    /// Messages that await a response, by wire ID.
     pub(super) flights: BTreeMap<u64, Sent>,
-    /// Interactive transactions that were begun, and that nobody waits for any more.
+    /// `Begin` requests that were cancelled or timed out in flight, by wire ID. If one succeeds,
+    /// its transaction is rolled back.
     pub(super) orphans: BTreeMap<u64, (ConnectionId, Of)>,
     pub(super) sessions: BTreeMap<Of, Session>,
     seen: BTreeMap<Of, Seen>,
-    /// Those that have no quorum, as far as was heard of late.
+    /// Shards that were recently reported to have no quorum.
     short: BTreeMap<Of, Short>,
     last: u64,
 }
 
 impl Requests {
-    /// A number for the wire, never used twice.
+    /// Allocates a wire ID. IDs are never reused.
     pub(super) fn number(&mut self) -> u64 {
         self.last += 1;
         self.last
     }
 
-    /// Forgets a session that is not open and that nobody waits for: its name may stand for nothing.
+    /// Removes a session entry that is not open and has no waiters. The shard may not even exist,
+    /// so such entries would otherwise accumulate.
     pub(super) fn forget_idle(&mut self, of: &Of) {
         if let Some(session) = self.sessions.get(of).filter(|session| session.is_idle()) {
             self.sessions_due.remove(&(session.not_before, of.clone()));
@@ -92,25 +91,25 @@ impl Requests {
         }
     }
 
-    /// What is asked for under a ticket, while it is not answered.
+    /// Looks up a pending request.
     pub(super) fn request(&self, ticket: TicketId) -> Option<&Request> {
         self.all.get(&ticket).map(|pending| &pending.request)
     }
 }
 
-/// What an error means for a request that has time left.
+/// How to handle an error while the request's deadline has not passed.
 enum Means {
-    /// It is the answer.
+    /// Return the error to the application.
     Answer,
-    /// Another server may do better.
+    /// Retry, preferably on another server.
     Elsewhere,
-    /// Later it may work.
+    /// Retry after a backoff.
     Later,
 }
 
 fn means(error: &ShardError, is_short: bool, behind: bool) -> Means {
     match error {
-        // What there is, and what is not any more, others know better.
+        // The server has an outdated configuration, so it may be wrong about which objects exist.
         ShardError::UnknownDatabase { .. }
         | ShardError::UnknownShard { .. }
         | ShardError::StaleToken { .. }
@@ -132,7 +131,8 @@ fn means(error: &ShardError, is_short: bool, behind: bool) -> Means {
         | ShardError::TransactionLost { .. }
         | ShardError::AlreadyDone { .. }
         | ShardError::Superseded => Means::Answer,
-        // One that is cut off says so too, while the others can.
+        // A server that is partitioned from a working majority reports this too, so it is final
+        // only once confirmed.
         ShardError::NoQuorum { .. } if is_short => Means::Answer,
         ShardError::NoQuorum { .. }
         | ShardError::NotOwner { .. }
@@ -143,16 +143,16 @@ fn means(error: &ShardError, is_short: bool, behind: bool) -> Means {
     }
 }
 
-/// A shard that too few servers are there for, as some say.
+/// Recent reports that a shard has no quorum.
 #[derive(Debug)]
 struct Short {
-    /// Since when, and when that was last heard.
+    /// Times of the first and the latest report.
     heard: (Time, Time),
     by: BTreeSet<NodeId>,
 }
 
 impl Short {
-    /// Whether nothing was heard of it for so long that it may have been well since.
+    /// Whether the latest report is so old that the shard may have recovered in the meantime.
     fn is_over(&self, now: Time) -> bool {
         now.since(self.heard.1) >= SHORT_FOR
     }
@@ -160,10 +160,12 @@ impl Short {
 
 impl Client {
     pub(super) fn on_request(&mut self, ticket: TicketId, mut request: Request) {
-        // Whoever names the main shard has seen the same, and has the same session, as who names none.
+        // Normalize the main shard's name, so that both spellings share a session and a read
+        // position.
         request.shard.take_if(|shard| shard == MAIN);
         let refused = self.refused.clone().map(ClientError::Refused);
-        // Beside what requests wait for, sessions may be on their way that nobody waits for any more.
+        // In-flight messages also include session requests whose waiters have gone, hence the
+        // second limit.
         let most = self.config.requests_max;
         let busy = self.requests.all.len() >= most || self.requests.flights.len() >= most * 2;
         if let Some(error) = refused.or(busy.then_some(ClientError::Busy)) {
@@ -187,7 +189,7 @@ impl Client {
         self.requests.ready.push_back(ticket);
     }
 
-    /// Sends what can be sent, and gives up what is late.
+    /// Fails expired requests, and sends those that are ready.
     pub(super) fn drive_requests(&mut self) {
         let now = self.now;
         while let Some((at, ticket)) = self.requests.due.first().copied().filter(|d| d.0 <= now) {
@@ -206,7 +208,8 @@ impl Client {
             self.requests.sessions_due.remove(&(at, of.clone()));
             self.wake(&of);
         }
-        // Whoever waits for a server, or for a session, is not asked about again until there is one.
+        // Stop as soon as no server is available. Requests that need a session wait in its queue
+        // instead.
         for _ in 0..self.requests.ready.len() {
             let Some(ticket) = self.requests.ready.pop_front() else { break };
             if !self.send(ticket) {
@@ -216,7 +219,7 @@ impl Client {
         }
     }
 
-    /// Those that wait for a session of a shard are looked at again.
+    /// Requeues the requests that wait for the shard's session.
     pub(super) fn wake(&mut self, of: &Of) {
         let Some(session) = self.requests.sessions.get_mut(of) else { return };
         if session.waiting.is_empty() {
@@ -226,7 +229,7 @@ impl Client {
         }
     }
 
-    /// Sends a request, or lets it wait for its session. False: there is no server.
+    /// Sends a request or queues it on its session. Returns `false` if no server is available.
     fn send(&mut self, ticket: TicketId) -> bool {
         let Some(pending) = self.requests.all.get(&ticket).filter(|p| p.with.is_none()) else {
             return true;
@@ -252,12 +255,14 @@ impl Client {
         let Request { database, shard, transaction, .. } = pending.request.clone();
         let (left, attempt) = (pending.deadline.since(self.now), self.config.attempt());
         let left = match kind {
-            // What runs for long in a transaction is not asked of another server, but given up.
+            // A step of a transaction cannot be retried on another server, so it gets all of the
+            // remaining time.
             SqlKind::Step(_) => left,
-            // What nobody can split may run for as long as its server is given.
+            // So does a statement that cannot be split, such as `CREATE INDEX`.
             _ if transaction.is_indivisible() => left,
-            // It waits for its turn, and whoever asks again is the last in the queue. Half of the time is left for
-            // another server, should this one be cut off or hang.
+            // `Begin` waits in the owner's queue, and a retry would lose its place. Allow half of
+            // the remaining time, and keep the rest for another server in case this one is
+            // partitioned or hung.
             SqlKind::Begin => left.min(attempt.max(left / 2)),
             _ => left.min(attempt),
         };
@@ -269,7 +274,8 @@ impl Client {
         true
     }
 
-    /// Under which name a write is done once; `None`: it waits for a session, or is answered.
+    /// Returns the write's idempotency key, allocating one if needed. Returns `None` if the request
+    /// now waits for its session or has failed.
     fn once(&mut self, ticket: TicketId, connection: ConnectionId) -> Option<Once> {
         let pending = self.requests.all.get_mut(&ticket)?;
         let of = pending.request.of();
@@ -281,7 +287,8 @@ impl Client {
             if let Some(once) = session.once(id, sequence) {
                 return Some(once);
             }
-            // The session is not known any more. What was not done in it may be done in another.
+            // The session has expired. The write may move to a new one only if it was certainly not
+            // applied.
             if pending.doubtful {
                 self.give_up(ticket);
                 return None;
@@ -290,8 +297,8 @@ impl Client {
         }
         let finishes = matches!(pending.request.kind, Kind::Finish(_));
         if finishes && session.is().is_none() {
-            // Nobody else writes while the transaction is open: no session would be opened.
-            self.lose_transaction(ticket, "the session in which it was to be committed has ended");
+            // Opening a session is a write, and the open transaction would block it.
+            self.lose_transaction(ticket, "its session expired before the commit");
             return None;
         }
         if let Some((id, sequence)) = session.sequence(finishes) {
@@ -305,8 +312,8 @@ impl Client {
         None
     }
 
-    /// Whether there is a session with the shard of a request that will be there when a transaction which
-    /// begins now is committed; otherwise the request waits for one.
+    /// Whether the shard has a session that will still be open when a transaction that begins now
+    /// commits. If not, queues the request and opens one.
     fn has_session(&mut self, ticket: TicketId, connection: ConnectionId) -> bool {
         let Some(pending) = self.requests.all.get(&ticket) else { return false };
         let of = pending.request.of();
@@ -330,7 +337,7 @@ impl Client {
         self.transmit(connection, Flight::Session(of.clone()), of, what);
     }
 
-    /// What a read must have seen.
+    /// Translates the application's consistency level into the one sent to the server.
     fn consistency(&self, ticket: TicketId, reading: Reading) -> Consistency {
         let Some(pending) = self.requests.all.get(&ticket) else {
             return Consistency::AsConfigured;
@@ -339,12 +346,14 @@ impl Client {
         match reading {
             Reading::Local => Consistency::Local,
             Reading::Linearizable => Consistency::Linearizable,
-            // What the configuration asks for beyond that the server knows, and no layout for sure.
+            // The server adds any stricter configured level itself, because the client's layout may
+            // be stale.
             Reading::Session => match self.seen(database, shard) {
                 Some(seen) => Consistency::Since(seen),
                 None => Consistency::AsConfigured,
             },
-            // Of two histories only the server knows which one is over: what was asked for decides.
+            // If the tokens belong to different histories, only the server knows which is current,
+            // so send the caller's.
             Reading::Since(given) => {
                 let newer = |seen: &Token| {
                     (seen.database, seen.log) == (given.database, given.log)
@@ -355,14 +364,14 @@ impl Client {
         }
     }
 
-    /// What this client has seen of a shard.
+    /// The highest position of the shard that this client has observed, as a token.
     fn seen(&self, database: &str, shard: &Option<String>) -> Option<Token> {
         let seen = self.requests.seen.get(&(database.to_owned(), shard.clone()))?;
         let Seen { of: ShardId { database, log, .. }, at } = *seen;
         Some(Token { database, log, at })
     }
 
-    /// A server has answered.
+    /// Handles a server's response.
     pub(super) fn on_reply(
         &mut self,
         connection: ConnectionId,
@@ -386,7 +395,7 @@ impl Client {
         }
     }
 
-    /// A server does not let this client do what it asked for: no other one would either.
+    /// Handles a permission error. It is not retried, because every server would deny the request.
     pub(super) fn on_denied(&mut self, connection: ConnectionId, number: u64, reason: &str) {
         match self.landed(connection, number) {
             None => {}
@@ -394,7 +403,7 @@ impl Client {
             Some(Flight::Session(shard)) => {
                 let Some(session) = self.requests.sessions.get_mut(&shard) else { return };
                 session.opening = false;
-                // None of them was sent: nothing is doubtful.
+                // None of the waiting requests is in flight, so they can be reported as denied.
                 for ticket in std::mem::take(&mut session.waiting) {
                     self.answer(ticket, Err(ClientError::Denied(reason.to_owned())));
                 }
@@ -403,7 +412,8 @@ impl Client {
         }
     }
 
-    /// A request is not let be done now; what was sent of it before may be done.
+    /// Fails a request that was denied or refused. If an earlier attempt may have been applied, the
+    /// result is `OutcomeUnknown` instead.
     fn not_let(&mut self, ticket: TicketId, reason: &str, error: fn(String) -> ClientError) {
         let doubtful = self.requests.all.get(&ticket).is_some_and(|pending| pending.doubtful);
         let last = reason.to_owned();
@@ -423,7 +433,8 @@ impl Client {
         let Some(session) = self.requests.sessions.get_mut(&shard) else { return };
         session.opening = false;
         if let (Reply::Session { session: id }, Some(of)) = (&reply, of) {
-            // What was begun in the one before, while this one was asked for, has its name by that.
+            // If the previous session came back into use while this one was being opened, keep it:
+            // writes in flight are identified by it.
             if !session.will_last(self.now) {
                 session.opened(of, *id, self.now);
             }
@@ -432,10 +443,11 @@ impl Client {
             return;
         }
         let (error, meaning) = match reply {
-            // What is done is that one was opened, of which nobody says the name: those who wait for it
-            // have not been sent at all.
+            // Only the session was committed, and the error does not carry its ID. The waiting
+            // requests were never sent, so they must not be reported as committed.
             Reply::Failed(ShardError::CommittedBelowQuorum { .. }) => {
-                let few = "a session was opened on fewer copies than the write quorum asks for";
+                let few =
+                    "the session was committed on fewer copies than the write quorum requires";
                 (ShardError::Unavailable(few.to_owned()), Means::Later)
             }
             Reply::Failed(error) => {
@@ -445,7 +457,7 @@ impl Client {
             _ => (ShardError::TimedOut, Means::Elsewhere),
         };
         match meaning {
-            // Whoever comes next is not to wait for what these were told.
+            // Reset the backoff, so that this error does not delay later requests.
             Means::Answer => {
                 session.failures = 0;
                 for ticket in std::mem::take(&mut session.waiting) {
@@ -467,7 +479,7 @@ impl Client {
         self.requests.forget_idle(&shard);
     }
 
-    /// Forgets sessions with shards that are gone, but for those in which something is not answered.
+    /// Removes the sessions of shards that no longer exist, unless they have pending requests.
     pub(super) fn forget_gone(&mut self) {
         let cluster = self.layout.cluster;
         let logs: BTreeSet<LogId> = self.layout.shards.iter().map(|shard| shard.log).collect();
@@ -477,14 +489,16 @@ impl Client {
         });
     }
 
-    /// Whether what was seen of databases that are gone is to be forgotten. A server that is behind may still
-    /// read from one: as long as they are few, that is not to happen unnoticed.
+    /// Whether enough positions are tracked to prune those of dropped databases. They are kept
+    /// while they are few, because they expose a lagging server that still serves reads from a
+    /// dropped database.
     pub(super) fn has_seen_much(&self) -> bool {
         self.requests.seen.len() > SEEN_MANY
     }
 
-    /// Forgets what was seen of databases that were there `before`. One that is not known yet may have just been
-    /// made, and another cluster says nothing of them: this client may be back soon.
+    /// Forgets the positions of databases that are in `before` but not in the current layout. A
+    /// database in neither may have just been created. A layout of another cluster prunes nothing,
+    /// because the client may return to the first.
     pub(super) fn forget_dropped(&mut self, before: &Layout) {
         if before.cluster == self.layout.cluster {
             let [before, now] = [before, &self.layout].map(Layout::databases);
@@ -493,7 +507,8 @@ impl Client {
         }
     }
 
-    /// A session is not asked for again at once. Whoever waits for it is looked at again when it may be.
+    /// Backs off before opening the shard's session again. Its waiters are requeued when the delay
+    /// ends.
     fn postpone_session(&mut self, of: Of) {
         let Some(session) = self.requests.sessions.get_mut(&of) else { return };
         session.failures = session.failures.saturating_add(1);
@@ -516,7 +531,8 @@ impl Client {
         pending.with = None;
         let error = match reply {
             Reply::Done { at, rows } => {
-                // What was sent before may have run long ago.
+                // A retried write may have run long ago, so only a first execution refreshes the
+                // session.
                 let ran = pending.once.filter(|_| !pending.doubtful);
                 if let (Some((name, _)), Some(session)) =
                     (ran, self.requests.sessions.get_mut(&shard))
@@ -545,13 +561,14 @@ impl Client {
             _ => None,
         };
         if let (Kind::Step(_), ShardError::OutcomeUnknown) = (kind, &error) {
-            self.lose_transaction(ticket, "the server that has it open has not answered");
+            self.lose_transaction(ticket, "the server that holds the transaction did not respond");
             return;
         }
         if let ShardError::TokenOfAnotherHistory { at } = error
             && given.is_some_and(|given| given != at)
         {
-            // What this client saw itself was given up: what it was asked for may hold all the same.
+            // The client's own position belongs to a discarded history. Retry with the caller's
+            // token, which may still be valid.
             self.requests.seen.remove(&shard);
             self.requests.ready.push_back(ticket);
             return;
@@ -563,7 +580,8 @@ impl Client {
                 if let Some(at) = error.done_at() {
                     self.saw(shard.clone(), of, at);
                 }
-                // That a token from elsewhere stands for nothing says nothing of what was seen here.
+                // If the caller supplied a token, its rejection says nothing about the client's own
+                // position.
                 if given.is_none()
                     && matches!(
                         error,
@@ -594,8 +612,9 @@ impl Client {
         }
     }
 
-    /// Whether a shard has no quorum, by all that is known: every server says so, or it has been said for so
-    /// long that the cluster would have gone on without those that are lost.
+    /// Records a `NoQuorum` reply and returns whether the loss is confirmed: either every server
+    /// has reported it, or it has lasted longer than the cluster needs to continue without failed
+    /// servers.
     fn is_short(&mut self, shard: &Of, connection: ConnectionId, reply: &Reply) -> bool {
         if !matches!(reply, Reply::Failed(ShardError::NoQuorum { .. })) {
             return false;
@@ -610,14 +629,15 @@ impl Client {
         all || now.since(short.heard.0) >= SHORT_FOR
     }
 
-    /// A server does not know the session of a request.
+    /// Handles a reply that the request's session has expired.
     fn session_expired(&mut self, ticket: TicketId, shard: &Of) {
         let Some(pending) = self.requests.all.get(&ticket) else { return };
         if let (Some((id, _)), Some(session)) =
             (pending.once, self.requests.sessions.get_mut(shard))
             && session.expired(id)
         {
-            // One that ends before anything is done in it is not opened again and again at once.
+            // The session expired before any request completed in it. Back off, to avoid reopening
+            // it in a loop.
             sometimes!(SessionReplaced);
             self.postpone_session(shard.clone());
         }
@@ -638,21 +658,22 @@ impl Client {
         }
     }
 
-    /// Its time is up, or nobody can say any more what became of it.
+    /// Fails a request whose deadline has passed or whose outcome can no longer be determined.
     fn give_up(&mut self, ticket: TicketId) {
         let Some(pending) = self.requests.all.get(&ticket) else { return };
         let nobody = || match self.servers.all.is_empty() {
-            true => "no server is in reach".to_owned(),
-            false => "no server has answered".to_owned(),
+            true => "no server is reachable".to_owned(),
+            false => "no server responded".to_owned(),
         };
         let last = pending.last.as_ref().map_or_else(nobody, ToString::to_string);
         let kind = pending.request.kind;
         if let (Kind::Step(_), true) = (kind, pending.with.is_some()) {
-            self.lose_transaction(ticket, "its last statements were not answered in time");
+            self.lose_transaction(ticket, "its last statements timed out");
             return;
         }
         let sent = pending.with.is_some() && kind.is_for_good();
-        // A server that is behind has said so, and no other was there to say otherwise.
+        // Report a normally final error from a lagging server if no other server has contradicted
+        // it.
         let answer = |error: &&ShardError| matches!(means(error, false, false), Means::Answer);
         let error = match pending.last.as_ref().filter(answer) {
             _ if sent || pending.doubtful => ClientError::OutcomeUnknown { last },
@@ -662,7 +683,7 @@ impl Client {
         self.answer(ticket, Err(error));
     }
 
-    /// The server in use is another one.
+    /// Called when the current server changes.
     pub(super) fn switched(&mut self) {
         if faults::active(Fault::TokenIgnoredAfterSwitch) {
             self.requests.seen.clear();
@@ -682,7 +703,7 @@ impl Client {
         }
     }
 
-    /// Forgets a request: it is not sent again. Whether it was there.
+    /// Removes a request so that it is never resent. Returns whether it was pending.
     pub(super) fn end(&mut self, ticket: TicketId) -> bool {
         let Some(pending) = self.requests.all.remove(&ticket) else { return false };
         self.requests.due.remove(&(pending.deadline, ticket));
@@ -691,7 +712,7 @@ impl Client {
         }
         let of = pending.request.of();
         if let Some((connection, number)) = pending.with {
-            // Whether it is answered tells all the same whether the server can answer.
+            // Keep the response deadline, which still shows whether the server is hung.
             if let Some(sent) = self.requests.flights.remove(&number) {
                 self.servers.still_owes(connection, (number, sent.by));
             }
@@ -699,7 +720,8 @@ impl Client {
                 self.requests.orphan(number, connection, &of);
             }
         } else {
-            // Without any server nobody would take it from there, however many come after it.
+            // Nothing drains the queue while no server is available, so it would grow without
+            // bound.
             self.requests.ready.retain(|ready| *ready != ticket);
         }
         let Some(session) = self.requests.sessions.get_mut(&of) else { return true };

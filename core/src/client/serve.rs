@@ -1,10 +1,13 @@
-//! The server's end of a client's connection, as a pure machine: what a message asks of the node, and
-//! what is told.
+//! The server side of a client connection, as a pure state machine.
 //!
-//! A connection begins with [`greeting`] and the layout. Then the layout is sent again whenever it is
-//! another one, always the newest only: a client that reads slowly is skipped to it. What must hold:
-//! each request is answered once, under its own number; nobody is let do more than he may; no more is
-//! under way than [`FLIGHTS_MAX`] and [`FLIGHT_BYTES_MAX`].
+//! A connection starts with the [`greeting`] and the layout. The layout is resent whenever it
+//! changes; a slow client gets only the latest one.
+//!
+//! # Invariants
+//!
+//! * Each request gets exactly one response, with its own ID.
+//! * No request exceeds the client's [`Rights`].
+//! * Requests in flight stay within [`FLIGHTS_MAX`] and [`FLIGHT_BYTES_MAX`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,63 +21,64 @@ use crate::ids::{LogId, NodeId, Term};
 use crate::node::SqlRequest;
 use crate::shard::{Reply, ShardError, ShardId, SqlKind};
 
-/// Requests of one connection that may be under way; one more is answered as [`ShardError::Busy`].
+/// Maximum number of requests in flight per connection. Further requests get [`ShardError::Busy`].
 pub const FLIGHTS_MAX: usize = 4096;
 
-/// What the requests of one connection that are under way may hold. One more is answered as
+/// Maximum total size of the requests in flight per connection. A request that exceeds it gets
 /// [`ShardError::Busy`], unless it is the only one.
 pub const FLIGHT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The longest that a server waits for the answer to a request.
+/// Upper bound on the timeout that a client can request.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-/// The same, where the request is a statement that may take so long and that nobody can split.
+/// Upper bound on the timeout of a statement that cannot be split, such as `CREATE INDEX`.
 const TIMEOUT_MAX_INDIVISIBLE: Duration = Duration::from_secs(3600);
 
-/// What a client may do, when its message comes.
+/// A client's access level, evaluated for each message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Rights {
-    /// Be connected, and see the layout.
+    /// May connect and see the layout.
     Look,
-    /// Read what databases hold.
+    /// May also read databases.
     Read,
-    /// Write, too.
+    /// May also write.
     Write,
 }
 
-/// What a message comes to.
+/// The action to take for a client message.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Served {
-    /// The node is to run this; [`Service::replied`] follows.
+    /// Submit this request to the node, and pass the result to [`Service::replied`].
     Ask(u64, SqlRequest),
-    /// This is to be sent.
+    /// Send this message to the client.
     Send(ToClient),
 }
 
-/// A client does not keep to the protocol: the connection is to be closed.
+/// Protocol violation: the client reused the ID of a request in flight. The connection must be
+/// closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
-#[error("a request came under the number {0}, which one that is under way has")]
+#[error("protocol violation: request ID {0} is already in flight")]
 pub struct NumberInUse(pub u64);
 
-/// The first that a client is sent.
+/// The first message on an accepted connection.
 #[must_use]
 pub fn greeting(node: NodeId) -> ToClient {
     ToClient::Welcome { node }
 }
 
-/// One client's connection at its server. See the module's documentation.
+/// The server's state for one client connection. See the module documentation.
 #[derive(Clone, Debug, Default)]
 pub struct Service {
-    /// What each request that is under way holds, by its number.
+    /// Size in bytes of each request in flight, by ID.
     flights: BTreeMap<u64, usize>,
     bytes: usize,
 }
 
 impl Service {
-    /// A client has sent something.
+    /// Handles a message from the client.
     ///
     /// # Errors
-    /// [`NumberInUse`].
+    /// [`NumberInUse`] if a request with the same ID is in flight.
     pub fn received(&mut self, message: ToServer, rights: Rights) -> Result<Served, NumberInUse> {
         let (id, database, shard, transaction, kind, timeout_ms) = match message {
             ToServer::Ping(number) => return Ok(Served::Send(ToClient::Pong(number))),
@@ -103,20 +107,20 @@ impl Service {
         Ok(Served::Ask(id, SqlRequest { database, shard, transaction, kind, timeout }))
     }
 
-    /// The node has answered; `None`: nobody waits for that.
+    /// Turns the node's reply into a response. Returns `None` if the request is not in flight.
     pub fn replied(&mut self, id: u64, reply: Reply, of: Option<ShardId>) -> Option<ToClient> {
         self.bytes -= self.flights.remove(&id)?;
         Some(ToClient::Reply { id, reply, of })
     }
 
-    /// Requests that are under way.
+    /// The number of requests in flight.
     #[must_use]
     pub fn under_way(&self) -> usize {
         self.flights.len()
     }
 }
 
-/// Why a client is not let do something.
+/// Returns the reason if `rights` do not permit `kind`.
 fn denied(kind: SqlKind, rights: Rights) -> Option<&'static str> {
     let needed = match kind {
         SqlKind::Read(_) => Rights::Read,
@@ -129,19 +133,19 @@ fn denied(kind: SqlKind, rights: Rights) -> Option<&'static str> {
         | SqlKind::Abandon(_) => Rights::Write,
         SqlKind::Compare | SqlKind::Restore(_) => {
             return Some(
-                "copies are compared and restored by `quorate verify` and `quorate restore`",
+                "use `quorate verify` and `quorate restore` to compare and restore copies",
             );
         }
     };
     (rights < needed).then_some(match needed {
-        Rights::Write => "it writes, and the client's user may not: it needs the role writer",
-        Rights::Read | Rights::Look => "it needs a user, or the node's admin token",
+        Rights::Write => "this statement requires the writer role",
+        Rights::Read | Rights::Look => "this request requires a user or the node's admin token",
     })
 }
 
 impl Layout {
-    /// What a node tells: from the document that it has applied, and the owners that it knows, each with
-    /// the term of the shard's log in which that leads.
+    /// Builds the layout from the node's applied cluster configuration and the known owners, each
+    /// with the term in which it leads.
     #[must_use]
     pub fn of(document: &Configuration, owners: &BTreeMap<LogId, (NodeId, Term)>) -> Self {
         let server = |node: NodeId| {

@@ -1,4 +1,4 @@
-//! Whom a client is connected to, and whom it asks.
+//! Connection management for the client: dialling, health checks, server selection and failover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,112 +13,114 @@ use crate::marks::sometimes;
 use crate::shard::ShardId;
 use crate::time::Time;
 
-/// Connections that may be on their way at one time.
+/// Maximum number of concurrent connection attempts.
 const DIALING_MAX: usize = 3;
-/// How often the time is doubled at most after which one that could not do what it was asked is tried again.
+/// Maximum number of times that the interval between probes of a degraded server doubles.
 const DOUBLED_MAX: u32 = 5;
 
-/// A connection.
+/// A connection to a server.
 #[derive(Debug)]
 pub(super) struct Connection {
     address: SocketAddr,
-    /// Whom it leads to, once that has said so.
+    /// The server's ID, once its welcome has arrived.
     pub(super) node: Option<NodeId>,
     began: Time,
     heard: Time,
     next_ping: Time,
-    /// What it was asked last it could not do, though another may: here, or over the connection before.
+    /// The server failed its last request with an error that another server might not return.
+    /// Carries over to a new connection to the same address.
     unfit: bool,
-    /// Where all are asked in turn, it is tried again then though it is unfit.
+    /// With `RoundRobinRequest`, when the degraded server next gets a request as a probe.
     tried_again: Time,
-    /// How often in a row it was.
+    /// Consecutive probes since the server became degraded.
     trials: u32,
-    /// When it was last asked, as a count.
+    /// The value of `Servers::asks` when this connection was last chosen.
     asked: u64,
-    /// The first that it has not answered of what nobody waits for any more: its number, and by when that
-    /// is answered if the server can answer.
+    /// Wire ID and response deadline of the first abandoned request that is still unanswered.
     owes: Option<(u64, Time)>,
-    /// The copies that are not whole, as it has told.
+    /// The server's latest report of copies that are not healthy.
     copies: Vec<(LogId, NodeId, CopyReport)>,
-    /// The cluster as it has told of it last: it tells only what is new.
+    /// The server's latest layout. Kept because the server resends it only when it changes.
     layout: Layout,
 }
 
-/// What is known of an address.
+/// Dial state of one address.
 #[derive(Debug, Default)]
 struct Target {
-    /// Not dialled before this.
+    /// Earliest time of the next dial.
     not_before: Time,
-    /// How often in a row it led nowhere.
+    /// Consecutive failed or lost connections.
     failures: u32,
-    /// When it was last dialled, as a count: who waits longest is the next in turn.
+    /// The value of `Servers::turns` at the last dial. The least recently dialled address goes
+    /// first.
     turn: u64,
-    /// It has said that no server wants this client, and why, and has not let it in since.
+    /// The reason, if the server rejected this client permanently and has not admitted it since.
     refuses: Option<String>,
-    /// It is there, and what it was asked last it could not do.
+    /// The server is reachable but failed its last request.
     unfit: bool,
 }
 
-/// A client that no server wants asks again after so long: a token may have been given back, or the clocks of
-/// all servers put right.
+/// How long a client that all servers rejected waits before dialling again. By then its token may
+/// have been reinstated, or the servers' clocks corrected.
 const REFUSED_FOR: Duration = Duration::from_secs(30);
 
-/// Servers and connections to them.
+/// The client's connections and per-address dial state.
 #[derive(Debug, Default)]
 pub(super) struct Servers {
     pub(super) all: BTreeMap<ConnectionId, Connection>,
     targets: BTreeMap<SocketAddr, Target>,
     last: u64,
     turns: u64,
-    /// How often one was chosen to be asked.
+    /// Number of times that a connection was chosen for a request.
     asks: u64,
     next_dial: Time,
-    /// The one in use.
+    /// The current connection.
     using: Option<ConnectionId>,
-    /// The one that was last asked, where all are asked in turn.
+    /// With `RoundRobinRequest`, the connection that got the last request.
     asked: ConnectionId,
-    /// A server has let this client in before.
+    /// Whether any server has ever admitted this client.
     let_in: bool,
-    /// Since when all that are known refuse.
+    /// Since when all known servers have rejected this client.
     refused_since: Option<Time>,
-    /// When they are asked again whether they still do.
+    /// When to dial again after all servers rejected this client.
     ask_again: Time,
 }
 
 impl Servers {
-    /// How many addresses something is remembered of.
+    /// The number of addresses with dial state.
     pub(super) fn addresses(&self) -> usize {
         self.targets.len()
     }
 
-    /// Nobody waits any more for what a server was asked under a number.
+    /// Records the wire ID and response deadline of a request that was abandoned in flight.
     pub(super) fn still_owes(&mut self, id: ConnectionId, what: (u64, Time)) {
         if let Some(connection) = self.all.get_mut(&id) {
             connection.owes.get_or_insert(what);
         }
     }
 
-    /// A server has answered what it was asked under a number.
+    /// Clears the abandoned request if this response is for it.
     pub(super) fn has_answered(&mut self, id: ConnectionId, number: u64) {
         if let Some(connection) = self.all.get_mut(&id) {
             connection.owes.take_if(|(owed, _)| *owed == number);
         }
     }
 
-    /// By when a server should have answered what nobody waits for any more.
+    /// The response deadline of the connection's abandoned request, if any.
     pub(super) fn owes(&self, id: ConnectionId) -> Option<Time> {
         self.all.get(&id)?.owes.map(|(_, by)| by)
     }
 }
 
 impl Client {
-    /// The connection for the next request; not `but`, if there is another.
+    /// Chooses the connection for the next request, other than `but` if possible.
     pub(super) fn choose(&mut self, but: Option<ConnectionId>) -> Option<ConnectionId> {
         let chosen = self.next_to_ask(but)?;
         self.servers.asks += 1;
         if let Some(connection) = self.servers.all.get_mut(&chosen) {
             connection.asked = self.servers.asks;
-            // One request tells whether it can again: the others go elsewhere until then.
+            // One request probes whether the server has recovered. The others go elsewhere
+            // meanwhile.
             if connection.unfit && self.now >= connection.tried_again {
                 connection.trials = (connection.trials + 1).min(DOUBLED_MAX);
                 connection.tried_again =
@@ -133,7 +135,7 @@ impl Client {
         let in_turn = self.config.strategy == Strategy::RoundRobinRequest;
         let fit = |id: &ConnectionId| servers.all.get(id).is_some_and(|c| !c.unfit);
         if let Some(using) = servers.using.filter(fit).filter(|_| !in_turn) {
-            // Others may still have something to answer: nothing new is asked there.
+            // Other connections may still be draining, and get no new requests.
             return Some(using);
         }
         let ready = |(id, c): (&ConnectionId, &Connection)| c.node.is_some().then_some(*id);
@@ -145,7 +147,7 @@ impl Client {
         if open.iter().any(may_do) {
             open.retain(may_do);
         } else if !in_turn {
-            // None could do what it was asked last: one after the other is asked again.
+            // All servers are degraded: use the least recently chosen one.
             return open.into_iter().min_by_key(|id| servers.all[id].asked);
         }
         if open.len() > 1 {
@@ -162,14 +164,14 @@ impl Client {
         next
     }
 
-    /// Whether a server is in the client's data centre, or the client in none.
+    /// Whether the server is in the client's data centre. Always true if the client has none.
     fn is_near(&self, address: SocketAddr) -> bool {
         let Some(own) = &self.config.data_center else { return true };
         let known = self.layout.servers.iter().find(|server| server.address == Some(address));
         known.is_some_and(|server| server.data_centers.contains(own))
     }
 
-    /// Keeps as many connections as the strategy wants, and watches over them.
+    /// Closes idle and hung connections, sends pings, and dials as the strategy requires.
     pub(super) fn tend_connections(&mut self) {
         let now = self.now;
         let silent = |c: &&Connection| now.since(c.heard.max(c.began)) >= self.config.silence;
@@ -181,7 +183,7 @@ impl Client {
             self.servers.all.iter().filter(|(_, c)| due(c)).map(|(id, _)| *id).collect();
         for id in asked {
             if self.hangs(id) {
-                // It would let the client in again before others do.
+                // Mark it as degraded, or it could win the race to accept the next connection.
                 self.fit(id, false);
                 self.leave(id);
             } else if let Some(connection) = self.servers.all.get_mut(&id) {
@@ -193,19 +195,19 @@ impl Client {
         self.use_one();
     }
 
-    /// Ends a connection to a server of which nothing more is expected.
+    /// Closes a connection and treats it as lost.
     fn leave(&mut self, id: ConnectionId) {
         self.out.push_back(Output::Close(id));
         self.lost(id);
     }
 
-    /// Whether there is a server that can do what it is asked.
+    /// Whether an established connection is not degraded.
     fn is_open(&self) -> bool {
         self.servers.all.values().any(|connection| connection.node.is_some() && !connection.unfit)
     }
 
-    /// Whether a server could do what it was asked. One that could not stays in use until there is
-    /// another.
+    /// Records whether the server handled its last request. A degraded server stays current until a
+    /// better one is connected.
     pub(super) fn fit(&mut self, id: ConnectionId, is: bool) {
         if let Some(connection) = self.servers.all.get_mut(&id) {
             if !is && !connection.unfit {
@@ -216,13 +218,13 @@ impl Client {
         }
     }
 
-    /// Dials whoever comes next, if one more is wanted.
+    /// Dials the next address if another connection is needed.
     fn dial(&mut self) {
         let now = self.now;
         let all = self.config.strategy == Strategy::RoundRobinRequest;
         let open = self.is_open();
         let dialing = self.servers.all.values().filter(|c| c.node.is_none()).count();
-        // One after the other, not all at once: the first that answers is used.
+        // Attempts are staggered, and the first server to respond is used.
         let wanted = if open { all && dialing == 0 } else { dialing < DIALING_MAX };
         let rests = self.refused.is_some() && now < self.servers.ask_again;
         if rests || !wanted || (now < self.servers.next_dial && dialing > 0) {
@@ -253,9 +255,10 @@ impl Client {
         self.out.push_back(Output::Dial(id, address));
     }
 
-    /// Whom to dial next: those that are near first, of them whoever waits longest, and before all others
-    /// whoever was passed over for long. Once one is open only those of the layout count, and only near
-    /// ones if there are any.
+    /// Picks the next address to dial. Addresses that were skipped for many rounds come first, then
+    /// those in the client's data centre, least recently dialled first. If a healthy connection
+    /// exists (`open`), only servers in the layout are candidates, and only local ones if there are
+    /// any.
     fn next_address(&mut self, open: bool) -> Option<SocketAddr> {
         let now = self.now;
         let listed = self.layout.servers.iter().filter_map(|server| server.address);
@@ -267,8 +270,8 @@ impl Client {
         }
         addresses.sort_unstable();
         addresses.dedup();
-        // What is known of servers may be old: the ones that should be there may all be gone, and come up
-        // for their turn again and again.
+        // The layout may be stale, and all preferred servers may be gone. Limit how often they can
+        // take precedence, so that every address is tried eventually.
         let patience = 2 * addresses.len() as u64;
         let held: Vec<SocketAddr> = self.servers.all.values().map(|c| c.address).collect();
         addresses.retain(|address| !held.contains(address));
@@ -283,20 +286,20 @@ impl Client {
             }
             let online =
                 self.layout.servers.iter().all(|s| s.address != Some(*address) || s.is_online);
-            // One that can do nothing comes after all others, those that were not there included: else
-            // two of them would keep the client to themselves.
+            // Degraded servers rank last, even after unreachable ones. Otherwise the client could
+            // alternate between two of them forever.
             let unfit = target(address).is_some_and(|t| t.unfit);
             (true, unfit, !self.is_near(*address), !online, failures > 0, turn)
         };
         let best = addresses.iter().map(&rank).min()?;
         let among: Vec<SocketAddr> =
             addresses.iter().copied().filter(|address| rank(address) == best).collect();
-        // Clients that begin together do not all begin at the same server.
+        // Break ties randomly, so that clients that start together spread over the servers.
         let which = self.below(among.len());
         among.get(which).copied()
     }
 
-    /// A server has sent something.
+    /// Records activity on a connection. Returns `false` if the connection is unknown.
     pub(super) fn heard(&mut self, id: ConnectionId) -> bool {
         let now = self.now;
         let Some(connection) = self.servers.all.get_mut(&id) else { return false };
@@ -304,7 +307,8 @@ impl Client {
         true
     }
 
-    /// Part of a long message is through: what a server owes comes that much later.
+    /// Records progress on a large message, and extends the connection's response deadlines by the
+    /// time it took.
     pub(super) fn moving(&mut self, id: ConnectionId) {
         let now = self.now;
         let Some(connection) = self.servers.all.get_mut(&id) else { return };
@@ -315,7 +319,7 @@ impl Client {
         self.requests.come_later(id, took);
     }
 
-    /// A server has said who it is.
+    /// Handles a server's welcome message.
     pub(super) fn welcomed(&mut self, id: ConnectionId, node: NodeId) {
         let Some(connection) = self.servers.all.get_mut(&id) else { return };
         connection.node = Some(node);
@@ -331,17 +335,17 @@ impl Client {
         }
     }
 
-    /// A server does not want this client. One that has just started may not know its user yet: it is
-    /// the last word when all that are known say so, and to a client that was let in before, when they
-    /// go on saying so.
+    /// Handles a rejection. A server that has just started may not know the user yet, so a
+    /// rejection is final only when all known servers agree. If the client was admitted before,
+    /// they must also keep rejecting it for some time.
     pub(super) fn refused_by(&mut self, id: ConnectionId, reason: String, final_: bool) {
         let Some(address) = self.servers.all.get(&id).map(|connection| connection.address) else {
             return;
         };
         let before = self.servers.targets.get(&address).and_then(|target| target.refuses.clone());
         self.leave(id);
-        // Whoever was refused for good, and asks again and again, is told to ask less often: that takes
-        // nothing back.
+        // A client that retries after a permanent rejection may be rate-limited. That temporary
+        // rejection does not cancel the permanent one.
         let for_good = if final_ { Some(reason.clone()) } else { before };
         let reason = for_good.clone().unwrap_or(reason);
         self.servers.targets.entry(address).or_default().refuses = for_good;
@@ -355,8 +359,8 @@ impl Client {
         self.out.push_back(Output::Event(Event::Refused { reason, final_ }));
     }
 
-    /// Whether none of the known servers wants this client. Where no one ever has, those count that
-    /// lead nowhere.
+    /// Whether all known servers reject this client. If it was never admitted, unreachable servers
+    /// count as rejecting it.
     fn all_refuse(&mut self) -> bool {
         let let_in = self.servers.let_in;
         let refuses = |address: &SocketAddr| {
@@ -372,7 +376,7 @@ impl Client {
         !let_in || self.now.since(since) >= self.config.attempt()
     }
 
-    /// Uses one of those that are open.
+    /// Selects the current connection, preferring one that is not degraded.
     fn use_one(&mut self) {
         let all = &self.servers.all;
         let held = self.servers.using.filter(|using| all.contains_key(using));
@@ -393,9 +397,12 @@ impl Client {
         self.end_others();
     }
 
-    /// Ends what is not needed beside the one in use. Beside one that can do nothing, as far as is
-    /// known, another is wanted: one that is slow to answer would else never be heard. A server may have been
-    /// left for what one shard could not do: a long read there goes on, and a transaction is not lost.
+    /// Closes the connections other than the current one.
+    ///
+    /// They stay open while the current server is degraded, or a slower but healthy server would
+    /// never get the chance to replace it. A connection with reads or transaction steps in flight
+    /// drains first: the client may have left that server because of a problem with a different
+    /// shard.
     fn end_others(&mut self) {
         let using = self.servers.using.filter(|id| !self.servers.all[id].unfit);
         if using.is_none() || self.config.strategy == Strategy::RoundRobinRequest {
@@ -404,7 +411,7 @@ impl Client {
         let others = self.servers.all.keys().copied().filter(|id| Some(*id) != using);
         let others: Vec<ConnectionId> = others.collect();
         for id in others {
-            // What is done once is asked again here.
+            // Writes are deduplicated, so they can be resent on the current connection.
             self.hand_over(id);
             if !self.is_waited_for(id) {
                 self.out.push_back(Output::Close(id));
@@ -414,8 +421,8 @@ impl Client {
         }
     }
 
-    /// A server has told what it knows of its cluster. Where two are in different clusters the one in use
-    /// counts, for as long as it is in one.
+    /// Handles a layout from a server. It is ignored if the current server belongs to a different
+    /// cluster.
     pub(super) fn told_of_layout(&mut self, id: ConnectionId, layout: Layout) {
         let Some(connection) = self.servers.all.get_mut(&id) else { return };
         connection.layout.clone_from(&layout);
@@ -426,8 +433,8 @@ impl Client {
         }
     }
 
-    /// Whether a server has answered from a configuration that is older than what this client knows, and not
-    /// from a shard.
+    /// Whether a response came from a server's configuration rather than from a shard, and that
+    /// configuration is older than the client's layout.
     pub(super) fn is_behind(&self, id: ConnectionId, of: Option<ShardId>) -> bool {
         let told = self.servers.all.get(&id).map(|connection| &connection.layout);
         let older = |told: &Layout| {
@@ -448,7 +455,7 @@ impl Client {
         }
     }
 
-    /// Forgets addresses at which no server is any more.
+    /// Drops the dial state of addresses that are no longer in use.
     fn forget_addresses(&mut self) {
         let listed = self.layout.servers.iter().filter_map(|server| server.address);
         let held = self.servers.all.values().map(|connection| connection.address);
@@ -457,7 +464,7 @@ impl Client {
         self.servers.targets.retain(|address, _| known.contains(address));
     }
 
-    /// A server has told which copies are not whole.
+    /// Stores a server's report of copies that are not healthy.
     pub(super) fn told_of_copies(
         &mut self,
         id: ConnectionId,
@@ -469,7 +476,8 @@ impl Client {
         self.tell_of_copies();
     }
 
-    /// What the server in use knows of copies is told, if it is something else. Without one that stays.
+    /// Emits the current server's copy report if it has changed. While disconnected, the last
+    /// report stands.
     fn tell_of_copies(&mut self) {
         let using = self.servers.using.and_then(|id| self.servers.all.get(&id));
         let Some(connection) = using.filter(|connection| connection.copies != self.copies) else {
@@ -479,7 +487,7 @@ impl Client {
         self.out.push_back(Output::Event(Event::Copies(self.copies.clone())));
     }
 
-    /// A connection leads nowhere any more.
+    /// Handles a failed or closed connection: backs off from its address and fails over.
     pub(super) fn lost(&mut self, id: ConnectionId) {
         let Some(connection) = self.servers.all.remove(&id) else { return };
         let retry = (self.config.retry, self.config.retry_max);
@@ -493,7 +501,7 @@ impl Client {
         self.use_one();
     }
 
-    /// When connections want to be looked after.
+    /// When connection maintenance is next due.
     pub(super) fn connections_due(&self) -> Option<Time> {
         let silence = self.config.silence;
         let each = self.servers.all.values().map(|connection| {
@@ -504,7 +512,8 @@ impl Client {
         let wants =
             !rests && (!self.is_open() || self.config.strategy == Strategy::RoundRobinRequest);
         let dialing = self.servers.all.values().any(|c| c.node.is_none());
-        // Whoever may be dialled again, and that nobody has answered yet.
+        // The next time at which an address leaves its backoff, or the stagger delay of a pending
+        // dial ends.
         let again = self.servers.targets.values().map(|target| target.not_before);
         let again = again.filter(|at| *at > self.now).min();
         let next = (dialing && !self.is_open()).then_some(self.servers.next_dial);

@@ -1,4 +1,4 @@
-//! The client's end of a session: sequences, and up to where all are answered.
+//! The client side of a session, which numbers writes so that servers can deduplicate retries.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -6,63 +6,64 @@ use super::api::TicketId;
 use crate::shard::{Once, SessionId, ShardId, ShardLimits};
 use crate::time::Time;
 
-/// Sequences of one session that may be unanswered: a server keeps no more answers than these.
+/// Maximum number of unacknowledged sequence numbers per session. Servers cache a bounded number of
+/// results.
 pub(super) const UNANSWERED_MAX: usize = 256;
 
-/// Names a session among all that a client ever has: shards may give the same numbers.
+/// Identifies a session. Includes the shard, because session IDs are unique only within one.
 pub(super) type Name = (ShardId, SessionId);
 
-/// A session with a shard.
+/// The client's session with one shard.
 #[derive(Debug, Default)]
 pub(super) struct Session {
     open: Option<Name>,
-    /// When something was last known to run in it: servers forget one that is not used for long.
+    /// When a request last ran in the session. Servers expire idle sessions.
     used: Time,
-    /// It is asked for.
+    /// Whether a request to open the session is in flight.
     pub(super) opening: bool,
-    /// Not asked for again before this.
+    /// Earliest time of the next attempt to open the session.
     pub(super) not_before: Time,
-    /// How often in a row it was not opened.
+    /// Consecutive failed attempts to open the session.
     pub(super) failures: u32,
     last: u64,
-    /// All up to here are answered.
+    /// All sequence numbers up to this one have completed.
     acknowledged: u64,
-    /// Those beyond that are answered.
+    /// Completed sequence numbers above `acknowledged`.
     answered: BTreeSet<u64>,
-    /// Requests that wait for it.
+    /// Requests that wait for the session to open or for a free sequence number.
     pub(super) waiting: VecDeque<TicketId>,
 }
 
 impl Session {
-    /// Which one, if it is open.
+    /// The session's key, if it is open.
     pub(super) fn is(&self) -> Option<Name> {
         self.open
     }
 
-    /// Whether it is not there, and nobody wants it.
+    /// Whether the session is neither open nor wanted.
     pub(super) fn is_idle(&self) -> bool {
         self.open.is_none() && !self.opening && self.waiting.is_empty()
     }
 
-    /// Whether all that was asked in it is answered, and nobody waits for his turn.
+    /// Whether all requests in the session have completed and none is waiting.
     pub(super) fn is_answered(&self) -> bool {
         self.last == self.acknowledged && self.waiting.is_empty()
     }
 
-    /// Whether it is open, and will be for a while: what is on its way in it goes on using it.
+    /// Whether the session is open and not about to expire. Outstanding requests keep it alive.
     pub(super) fn will_last(&self, now: Time) -> bool {
         let unused = || now.since(self.used) >= ShardLimits::default().session_time_to_live / 2;
         self.open.is_some() && (self.last != self.acknowledged || !unused())
     }
 
-    /// Something has run in it.
+    /// Records that a request ran in `session`.
     pub(super) fn ran(&mut self, session: Name, now: Time) {
         if self.open == Some(session) {
             self.used = now;
         }
     }
 
-    /// It is open.
+    /// Starts using a newly opened session.
     pub(super) fn opened(&mut self, of: ShardId, session: SessionId, now: Time) {
         (self.open, self.used) = (Some((of, session)), now);
         (self.last, self.acknowledged) = (0, 0);
@@ -70,14 +71,19 @@ impl Session {
         self.opening = false;
     }
 
-    /// It is not known any more. Whether nothing was done in it.
+    /// Closes `session` if it is the current one. Returns whether it was, and no request had
+    /// completed in it.
     pub(super) fn expired(&mut self, session: Name) -> bool {
         let was = self.open.take_if(|known| *known == session).is_some();
         was && self.acknowledged == 0 && self.answered.is_empty()
     }
 
-    /// A sequence for a request; `None` while it is not open, or too many are unanswered. What `finishes` a
-    /// transaction waits for none of them, which wait for it; the server keeps answers of four times as many.
+    /// Allocates a sequence number. Returns `None` if the session is not open or too many are
+    /// unacknowledged.
+    ///
+    /// A commit (`finishes`) ignores the limit, because the outstanding writes wait for its
+    /// transaction and would deadlock. Servers cache four times the limit, which leaves enough
+    /// headroom.
     pub(super) fn sequence(&mut self, finishes: bool) -> Option<(Name, u64)> {
         let session = self.open?;
         if self.places() == 0 && !finishes {
@@ -87,14 +93,15 @@ impl Session {
         Some((session, self.last))
     }
 
-    /// How many sequences more may be unanswered.
+    /// How many more sequence numbers can be allocated.
     fn places(&self) -> usize {
         let unanswered = usize::try_from(self.last - self.acknowledged).unwrap_or(usize::MAX);
         UNANSWERED_MAX.saturating_sub(unanswered)
     }
 
-    /// Those that need not wait any longer: for each sequence that is free one, and all where nobody asks
-    /// for the session. More than that would come back, and fewer might never be looked at.
+    /// Dequeues the waiters that can proceed: one per free sequence number, or all if the session
+    /// is closed and may be reopened now. Waking more would only requeue them; waking fewer could
+    /// strand some.
     pub(super) fn next(&mut self, now: Time) -> Vec<TicketId> {
         let next = match self.open {
             Some(_) => self.places(),
@@ -104,7 +111,8 @@ impl Session {
         self.waiting.drain(..next.min(self.waiting.len())).collect()
     }
 
-    /// What is sent along; `None` if the session is another one by now.
+    /// Builds the idempotency key for a write. Returns `None` if `session` has been closed or
+    /// replaced.
     pub(super) fn once(&self, session: Name, sequence: u64) -> Option<Once> {
         let (ShardId { cluster, log, .. }, session) =
             self.open.filter(|known| *known == session)?;
@@ -112,7 +120,7 @@ impl Session {
         Some(Once { cluster, log, session, sequence, acknowledged })
     }
 
-    /// A request has its answer, or nobody waits for one: it is not sent again.
+    /// Marks a sequence number as completed or abandoned. It will not be sent again.
     pub(super) fn answered(&mut self, session: Name, sequence: u64) {
         if self.open.is_none_or(|known| known != session) {
             return;
@@ -125,7 +133,7 @@ impl Session {
     }
 }
 
-/// What a client has seen of a shard.
+/// The highest log position of a shard that the client has observed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Seen {
     pub(super) of: ShardId,

@@ -1,10 +1,11 @@
-//! Interactive transactions: what is asked of them, and what becomes of those that nobody waits for.
+//! The client side of interactive transactions, including the cleanup of abandoned ones.
 //!
-//! One is open at the owner of its shard, and no other writes while it is. So each that this client
-//! gives up is undone as far as a server is in reach; the owner ends it when nothing is asked of it
-//! for a while. What is asked in it is sent once: if the answer is lost, so is the transaction. It is
-//! committed in a session, however often that has to be sent, and the session is there before it is
-//! begun.
+//! An open transaction lives on the shard's owner and blocks all other writes. The client therefore
+//! rolls back each transaction that it gives up on, if a server is reachable; otherwise the owner
+//! aborts it after an idle timeout.
+//!
+//! Statements are sent only once: if a response is lost, so is the transaction. The commit can be
+//! retried, because it runs in a session that was opened before the transaction began.
 
 use super::api::{Answer, ClientError, ConnectionId, Done, Kind, TicketId, ToServer};
 use super::requests::{Of, Requests};
@@ -13,12 +14,12 @@ use crate::engine::{Position, Transaction};
 use crate::marks::sometimes;
 use crate::shard::{Reply, ShardError, SqlKind, TransactionId};
 
-/// Transactions that were begun and that nobody waits for: what is beyond that the owner ends.
+/// Maximum number of abandoned `Begin` requests to track. The owner times out any others.
 const ORPHANS_MAX: usize = 64;
-/// How long a server may take to undo one, in milliseconds.
+/// Server-side timeout of a rollback, in milliseconds.
 const ABANDON_MS: u32 = 2_000;
 
-/// What a server says of a transaction that is open.
+/// Converts a `Began` or `Stepped` reply into the application's result.
 pub(super) fn in_transaction(reply: Reply) -> Answer {
     let at = Position::default();
     match reply {
@@ -29,12 +30,12 @@ pub(super) fn in_transaction(reply: Reply) -> Answer {
         Reply::Stepped { error: Some(error), .. } => {
             Err(ClientError::Shard(ShardError::Sql(error)))
         }
-        other => unreachable!("not of a transaction that is open: {other:?}"),
+        other => unreachable!("expected a reply from an open transaction, got {other:?}"),
     }
 }
 
 impl Requests {
-    /// Nobody waits any more for the transaction that this is to begin.
+    /// Tracks a `Begin` request that was abandoned in flight.
     pub(super) fn orphan(&mut self, number: u64, connection: ConnectionId, of: &Of) {
         self.orphans.insert(number, (connection, of.clone()));
         if self.orphans.len() > ORPHANS_MAX {
@@ -44,7 +45,7 @@ impl Requests {
 }
 
 impl Client {
-    /// What was asked in a transaction may have been done or not: nothing of it is to stay.
+    /// Fails a transaction request whose outcome is unknown, and rolls the transaction back.
     pub(super) fn lose_transaction(&mut self, ticket: TicketId, reason: &str) {
         if let Some((of, transaction)) = self.transaction_of(ticket) {
             let reason = reason.to_owned();
@@ -54,7 +55,7 @@ impl Client {
         }
     }
 
-    /// Something has come for a request that nobody waits for.
+    /// Handles the reply to an abandoned request. If it began a transaction, rolls that back.
     pub(super) fn on_orphan(&mut self, connection: ConnectionId, number: u64, reply: &Reply) {
         let known = self.requests.orphans.get(&number);
         if known.is_none_or(|(over, _)| *over != connection) {
@@ -67,7 +68,7 @@ impl Client {
         }
     }
 
-    /// Has a transaction undone, if a server is in reach. Nobody waits for the answer.
+    /// Sends a rollback if a server is reachable, without waiting for the response.
     fn abandon(&mut self, (database, shard): Of, of: TransactionId) {
         let Some(connection) = self.choose(None) else { return };
         let message = ToServer::Sql {

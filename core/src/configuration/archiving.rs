@@ -14,8 +14,8 @@ use super::{
 use crate::ids::{ClusterId, DatabaseId, NodeId};
 
 impl Configuration {
-    /// Whether the founder is the only server this cluster has ever had. False for a cluster that
-    /// shrank to one server or was recovered, either of which may hold the only current data.
+    /// Whether this cluster has only ever had the server that bootstrapped it. False for a cluster
+    /// that shrank to one server or was recovered, either of which may hold the only current data.
     #[must_use]
     pub fn never_had_other_members(&self) -> bool {
         // `turns` keeps a slot for every server that joined, except across a recovery.

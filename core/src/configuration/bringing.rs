@@ -1,24 +1,26 @@
-//! Clusters of one server that bring their databases (DESIGN §4.3).
+//! Imports the databases of a single-server cluster into another cluster.
 //!
-//! Y is a cluster of one server, *the holder*, with databases; X is the cluster that it meets. Y asks,
-//! X reserves the names by [`ConfigCommand::Reserve`](super::ConfigCommand::Reserve), Y seals its shards
-//! and commits [`ConfigCommand::DissolveBringing`](super::ConfigCommand::DissolveBringing), and the
-//! holder joins X with a new id. That `Join` makes the databases in X, in the same entry. What must hold:
+//! The *source* is a cluster whose only server, the *importer*, holds databases. It asks the
+//! *target* cluster to reserve their names with
+//! [`ConfigCommand::Reserve`](super::ConfigCommand::Reserve), seals its shards, and commits
+//! [`ConfigCommand::DissolveBringing`](super::ConfigCommand::DissolveBringing). The importer then
+//! joins the target with a new id, and that `Join` entry creates the databases.
 //!
-//! * *Y alone decides.* From its asking until its `Dissolve` is applied nobody but Y can tell whether it
-//!   will dissolve, so X never takes a reservation back by itself: Y does, or an operator of X who drops
-//!   the name. Of the questions of one cluster only the latest counts ([`Attempt`]): one that was held up
-//!   on its way changes nothing.
-//! * *What Y dissolves with is what X has reserved*: the `Dissolve` carries it and is refused if the
-//!   document holds anything else by then.
-//! * *A shard is imported once.* Its log in X is founded with the holder as its only voter, which writes
-//!   as its beginning not an empty copy but the one that it brings: see [`super::Founding`]. So nobody
-//!   can write before the content is there, and what makes sure that a log begins once makes sure that it
-//!   is imported once. LSNs restart, and the database has a new id, so that tokens of before are known to
-//!   be of another one.
-//! * *Whole or not at all*: all shards of all databases that were reserved are made in one entry.
-//! * *Who is awaited has room*: the holder's cluster has ended when it comes, so its place among the
-//!   servers, and what its databases add to the document, are nobody else's from the reservation on.
+//! Invariants:
+//!
+//! * *Only the source decides.* The target cannot know whether the source will dissolve, so it
+//!   never releases a reservation with databases on its own. Only the source does, or an operator
+//!   who drops the name. Only the source's latest request counts ([`Attempt`]), so a delayed one
+//!   changes nothing.
+//! * *The source dissolves with exactly what was reserved.* The dissolution lists the databases and
+//!   is rejected if the configuration differs by then.
+//! * *A shard is imported once.* Its log in the target is bootstrapped with the importer as the
+//!   only voter, starting from the imported copy: see [`super::Founding`]. No write can precede the
+//!   content, and a log is initialized only once. Log indexes restart, and the database gets a new
+//!   id, so old consistency tokens are recognized as stale.
+//! * *The import is atomic.* One entry creates all shards of all reserved databases.
+//! * *Capacity is reserved too.* The source no longer exists when the importer arrives, so the
+//!   reservation also holds a server slot and space in the configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,7 +38,7 @@ use crate::ids::{ClusterId, LogId, NodeId, Start};
 use crate::protocol::Protocol;
 
 impl Configuration {
-    /// The databases of this cluster, as it would bring them; the ids are those that they have.
+    /// Describes this cluster's databases for an import, with their current ids as the new ids.
     #[must_use]
     pub fn to_bring(&self) -> Vec<Brought> {
         let brought = self.databases.iter().map(|(name, database)| Brought {
@@ -49,15 +51,14 @@ impl Configuration {
         brought.collect()
     }
 
-    /// Whether these are all databases of this cluster, as it would bring them, whatever ids they are to
-    /// get.
+    /// Whether `databases` describes exactly this cluster's databases, ignoring the new ids.
     #[must_use]
     pub fn is_all(&self, databases: &[Brought]) -> bool {
         let as_here = databases.iter().map(|it| Brought { id: it.was, ..it.clone() });
         self.to_bring().into_iter().eq(as_here)
     }
 
-    /// The one server of this cluster, if it has no other and that holds a copy of every shard.
+    /// The cluster's only server, if there is just one and it has a copy of every shard.
     #[must_use]
     pub fn lone_holder(&self) -> Option<(NodeId, &Server)> {
         let (id, server) = self.servers.iter().next().filter(|_| self.servers.len() == 1)?;
@@ -65,22 +66,22 @@ impl Configuration {
         whole.then_some((*id, server))
     }
 
-    /// Who is to bring a database of that name, and from which cluster.
+    /// The source cluster and reservation that hold a database name, if any.
     #[must_use]
     pub fn reserved(&self, name: &str) -> Option<(ClusterId, &Bringing)> {
         let found = self.bringing.iter().find(|(_, bringing)| bringing.has(name));
         found.map(|(cluster, bringing)| (*cluster, bringing))
     }
 
-    /// How many databases this cluster has, or keeps the names of. Both count alike where it meets
-    /// another one: a cluster that has ended may have left what is kept for it to this one alone.
+    /// The number of databases, including reserved ones. Both count in a merge, because a dissolved
+    /// source cluster depends on this one to import its data.
     #[must_use]
     pub fn databases_promised(&self) -> usize {
         self.databases.len() + self.reserved_room().0
     }
 
-    /// How long the document may be, in bytes, by the time when all have come who are awaited. Who lets
-    /// it grow must leave them that room.
+    /// An upper bound on the encoded size after all reserved imports have completed. Commands that
+    /// grow the configuration must leave room for them.
     pub(super) fn bytes_promised(&self) -> usize {
         let now = self.encoded_bytes();
         if self.bringing.is_empty() {
@@ -93,24 +94,24 @@ impl Configuration {
     fn with_all_brought(&self) -> Self {
         let mut held = self.clone();
         let room = Self::SERVERS_MAX.saturating_sub(held.servers.len());
-        // Of the ids that they will have only the length matters: none is longer than these.
+        // Only the encoded length of the future ids matters, and these are the longest.
         let nodes = (0..).map(|number| NodeId(u128::MAX - number));
         for (node, (cluster, bringing)) in nodes.zip(&self.bringing).take(room) {
             held.bringing.remove(cluster);
-            // What could not be made would take no room either.
+            // An import that would fail needs no space.
             let _ = bring_in(&mut held, *cluster, node, bringing, Judged::Before);
         }
         held
     }
 
-    /// How many databases and shards are reserved.
+    /// The numbers of reserved databases and shards.
     pub(super) fn reserved_room(&self) -> (usize, usize) {
         let all = self.bringing.values();
         all.fold((0, 0), |(d, l), b| (d + b.databases.len(), l + b.logs()))
     }
 }
 
-/// The names are kept for the cluster of one server that is to bring them.
+/// Applies [`ConfigCommand::Reserve`](super::ConfigCommand::Reserve).
 pub(super) fn reserve(
     held: &mut Configuration,
     cluster: ClusterId,
@@ -135,7 +136,8 @@ pub(super) fn reserve(
     check_name(held, cluster, bringing)?;
     check_place(held, None)?;
     check_free(held, bringing)?;
-    // Whatever could be refused when it comes is refused now: afterwards there is no way back.
+    // Reject now whatever could fail when the importer joins, because its dissolution cannot be
+    // undone.
     let mut trial = held.clone();
     bring_in(&mut trial, cluster, bringing.holder, bringing, Judged::Now)?;
     super::merging::absorb(held, cluster)?;
@@ -143,8 +145,8 @@ pub(super) fn reserve(
     Ok(Applied::Changed)
 }
 
-/// Once its cluster has ended the holder must come, so its own name must be free too: also that of a
-/// server which is away, whose place it would take.
+/// Checks that the importer's server name is free, because it must be able to join after
+/// dissolving. A server that is away counts too: the importer would replace it.
 fn check_name(
     held: &Configuration,
     cluster: ClusterId,
@@ -155,8 +157,8 @@ fn check_name(
     if let Some((_, server)) = held.by_name(&name) {
         return Err(Rejection::DuplicateName { name, holder: server.addresses.node });
     }
-    // Whoever joins under the name of a holder that is to come is let in: it may be that holder, with
-    // an empty disk.
+    // Only other reservations conflict. A plain join under a reserved name is allowed, because it
+    // may be that importer with an empty disk.
     let mut others = held.bringing.iter().filter(|(other, _)| **other != cluster);
     match others.find(|(_, other)| other.name == name) {
         Some((cluster, _)) => Err(Rejection::ServerNameReserved { name, cluster: *cluster }),
@@ -164,13 +166,14 @@ fn check_name(
     }
 }
 
-/// Whether there is a place for one more server: a newcomer that says `from` which cluster it comes, and
-/// whose databases it brings. One place each is kept for those that are awaited.
+/// Checks that the cluster has a free server slot, keeping one for each reservation. `from` is the
+/// joining node's former cluster and, if it imports databases, its id there.
 pub(super) fn check_place(
     held: &Configuration,
     from: Option<(ClusterId, Option<NodeId>)>,
 ) -> Result<(), Rejection> {
-    // Who comes from there with nothing ends the waiting.
+    // A node that joins from the source without databases also ends the reservation, so it may use
+    // the slot.
     let is_its_own = |cluster: &ClusterId, awaited: &Bringing| {
         from.is_some_and(|(from, was)| {
             from == *cluster && was.is_none_or(|was| was == awaited.holder)
@@ -183,7 +186,7 @@ pub(super) fn check_place(
 
 fn check_free(held: &Configuration, bringing: &Bringing) -> Result<(), Rejection> {
     let taken = |name: &String| {
-        held.databases.keys().any(|held| held.eq_ignore_ascii_case(name))
+        held.databases.keys().any(|existing| existing.eq_ignore_ascii_case(name))
             || held.reserved(name).is_some()
     };
     let names = bringing.databases.iter().map(|database| database.name.clone());
@@ -199,7 +202,7 @@ fn check_free(held: &Configuration, bringing: &Bringing) -> Result<(), Rejection
     if asked > max { Err(Rejection::TooManyLogs { asked, max }) } else { Ok(()) }
 }
 
-/// The document as it will be when the holder has come, as `node`.
+/// Changes the configuration as if the importer had joined as `node`.
 fn bring_in(
     held: &mut Configuration,
     cluster: ClusterId,
@@ -212,7 +215,7 @@ fn bring_in(
     make(held, cluster, (node, &bringing.name), bringing, judged)
 }
 
-/// The holder as it will be; what is not known of it yet takes its longest form.
+/// A server entry for the importer, with the longest encoding for every unknown value.
 fn stand_in(held: &Configuration, bringing: &Bringing) -> Server {
     let far = std::net::SocketAddr::from(([u16::MAX; 8], u16::MAX));
     Server {
@@ -227,7 +230,7 @@ fn stand_in(held: &Configuration, bringing: &Bringing) -> Server {
     }
 }
 
-/// The holder will not bring them, by its own word.
+/// Releases a reservation at the source cluster's request.
 pub(super) fn release(
     held: &mut Configuration,
     cluster: ClusterId,
@@ -244,7 +247,7 @@ pub(super) fn release(
     Ok(Applied::Changed)
 }
 
-/// An operator gives up a name that is reserved. `None`: it is not.
+/// Drops a reserved database name at an operator's request. `None` if the name is not reserved.
 pub(super) fn give_up(held: &mut Configuration, name: &str) -> Option<Applied> {
     let (cluster, _) = held.reserved(name)?;
     let bringing = held.bringing.get_mut(&cluster)?;
@@ -255,7 +258,7 @@ pub(super) fn give_up(held: &mut Configuration, name: &str) -> Option<Applied> {
     Some(Applied::Changed)
 }
 
-/// Y ends, and its one server brings to X what `databases` says, which must be all there is.
+/// Dissolves the source cluster. `databases` must match its databases exactly.
 pub(super) fn dissolve(
     held: &mut Configuration,
     into: ClusterId,
@@ -271,8 +274,8 @@ pub(super) fn dissolve(
     super::merging::end(held, into, addresses, true)
 }
 
-/// A server joins that left `cluster` by its `Dissolve`, in which it was `was`: if that is the holder,
-/// what it brings is made.
+/// Creates the reserved databases if the joining `node` was the importer of the dissolved
+/// `cluster`.
 pub(super) fn claim(
     held: &mut Configuration,
     cluster: ClusterId,
@@ -284,14 +287,14 @@ pub(super) fn claim(
     };
     held.bringing.remove(&cluster);
     let Some(server) = held.servers.get_mut(&node) else { return Ok(Applied::Unchanged) };
-    // Somebody must be able to decide in what it brings.
+    // The importer must be a master, because it is the only initial voter of the imported shards.
     server.role = Role::Master;
     let name = server.name.clone();
     make(held, cluster, (node, &name), &bringing, Judged::Before)?;
     Ok(Applied::Changed)
 }
 
-/// Makes the databases, each shard founded by the holder alone, which begins it with what it brings.
+/// Creates the imported databases, with the importer as the only initial voter of each shard.
 fn make(
     held: &mut Configuration,
     cluster: ClusterId,
@@ -316,17 +319,17 @@ fn make(
     Ok(())
 }
 
-/// Nothing of the shard is anywhere until its holder has begun it.
+/// No copy is available until the importer has initialized the log from its file.
 fn found(shard: &mut Shard, node: NodeId, version: crate::ids::ConfigVersion, origin: Origin) {
     shard.copies.values_mut().for_each(|status| *status = CopyStatus::NotAvailable);
-    assert!(shard.copies.contains_key(&node), "the holder has a place");
+    assert!(shard.copies.contains_key(&node), "the shard must be placed on the importer");
     let mut founding = Founding::new(BTreeSet::from([node]), node, version);
     founding.origin = Some(origin);
     shard.founding = Some(founding);
     shard.revised = version;
 }
 
-/// What the holder was called there, it may not be called here.
+/// Updates the rules if the importer joins under a different server name.
 fn rename(rules: &mut DatabaseRules, from: &str, to: &str) {
     if from == to {
         return;
@@ -358,7 +361,7 @@ fn rename(rules: &mut DatabaseRules, from: &str, to: &str) {
     }
 }
 
-/// The holder has a place in every shard that it brings, and may decide in it.
+/// Changes the rules so that the server `name` is a master with a copy of every shard in `shards`.
 pub(super) fn give_place(rules: &mut DatabaseRules, shards: &BTreeMap<String, LogId>, name: &str) {
     let own = PlaceRule::Server(name.to_owned());
     let placed =
@@ -383,7 +386,7 @@ pub(super) fn give_place(rules: &mut DatabaseRules, shards: &BTreeMap<String, Lo
     }
 }
 
-/// Whether `node` is awaited with what nobody else has.
+/// Whether `node` has yet to import this shard, whose content no other server has.
 pub(super) fn is_awaited(shard: &Shard, node: NodeId) -> bool {
     let founding = shard.founding.as_ref();
     founding.is_some_and(|f| f.origin.is_some() && f.unborn.contains(&node))

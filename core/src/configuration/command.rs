@@ -1,4 +1,4 @@
-//! The pure transitions of the configuration document.
+//! The commands of the configuration log, and the pure function that applies them.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -17,248 +17,249 @@ use crate::ids::{ClusterId, ConfigVersion, DatabaseId, LogId, NodeId, Start};
 /// Why a server is removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RemoveReason {
-    /// Dynamic, and out of contact with every voter for longer than the limit.
+    /// A dynamic server that no voter has heard from within the timeout.
     Unreachable,
-    /// Dynamic, and stopped in good order.
+    /// A dynamic server that shut down gracefully.
     Left,
-    /// An operator said so.
+    /// An operator removed it.
     Operator,
 }
 
-/// What an operator may change about a server.
+/// An operator's change to a server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum OperatorChange {
-    /// Take it out.
+    /// Remove the server.
     Remove,
-    /// Make it a master or a replica.
+    /// Make the server a master or a replica.
     Role(Role),
-    /// Register it as static or dynamic.
+    /// Register the server as static or dynamic.
     Registration(Registration),
 }
 
-/// One change of the configuration document, carried by an entry of the configuration log.
+/// A change to the cluster configuration, stored in one entry of the configuration log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ConfigCommand {
-    /// The first entry of a cluster.
+    /// Creates the cluster. Always the first command.
     Found {
-        /// The new cluster.
+        /// The new cluster's id.
         cluster: ClusterId,
-        /// Its group name.
+        /// The group name.
         group: String,
-        /// The founder.
+        /// The first server.
         node: NodeId,
-        /// Its name.
+        /// The first server's name.
         name: String,
-        /// Where it is.
+        /// The first server's addresses.
         addresses: Addresses,
-        /// Its present start.
+        /// The first server's current incarnation.
         start: Start,
-        /// From its database JSON.
+        /// The cluster-wide defaults, from the first server's database configuration file.
         defaults: Box<Defaults>,
     },
-    /// A server joins, or one that is in already says where it is now.
+    /// Adds a server, or updates the name and addresses of an existing one.
     Join {
-        /// Who.
+        /// The server's id.
         node: NodeId,
-        /// Under which name.
+        /// The server's name.
         name: String,
-        /// Where it is.
+        /// The server's addresses.
         addresses: Addresses,
-        /// Its present start, as the coordinator knows it.
+        /// The server's current incarnation, as known to the coordinator.
         start: Option<Start>,
-        /// The cluster it left by a committed `Dissolve`.
+        /// The cluster that the server left through a committed dissolution, if any.
         dissolved_from: Option<ClusterId>,
-        /// What it was called there, if it brings the databases of that cluster.
+        /// The server's id in that cluster, if it imports that cluster's databases.
         brings: Option<NodeId>,
     },
-    /// A server is back, perhaps at another address, or gone.
+    /// Records a server as online or away.
     SetStatus {
-        /// Who.
+        /// The server.
         node: NodeId,
-        /// There or away.
+        /// The new status.
         status: ServerStatus,
-        /// Its address if it has changed.
+        /// The new addresses; `None` keeps the current ones.
         addresses: Option<Addresses>,
-        /// Its present start if it is there.
+        /// The current incarnation, if the server is online.
         start: Option<Start>,
     },
-    /// An operator's change of a server. The operator meant a name, the node that was asked knew
-    /// whose that was; if it is another's by now, nothing is changed.
+    /// Applies an operator's change to a server. Rejected if the server no longer has the name that
+    /// the operator gave.
     Operator {
-        /// Who.
+        /// The server.
         node: NodeId,
-        /// The name that was meant, unless an id was.
+        /// The name that the operator gave; `None` if the operator gave an id.
         name: Option<String>,
-        /// What.
+        /// The change.
         change: OperatorChange,
     },
-    /// A server is taken out.
+    /// Removes a server.
     Remove {
-        /// Who.
+        /// The server.
         node: NodeId,
-        /// Why.
+        /// Why it is removed.
         reason: RemoveReason,
     },
-    /// Master or replica.
+    /// Makes a server a master or a replica.
     SetRole {
-        /// Who.
+        /// The server.
         node: NodeId,
         /// The new role.
         role: Role,
     },
-    /// Static or dynamic.
+    /// Registers a server as static or dynamic.
     SetRegistration {
-        /// Who.
+        /// The server.
         node: NodeId,
         /// The new registration.
         registration: Registration,
     },
-    /// A database is made, and its shards founded on the masters that are there.
+    /// Creates a database. The initial voters of each shard are its online masters.
     CreateDatabase {
-        /// Its name.
+        /// The database name.
         name: String,
-        /// Its id, drawn by the proposer.
+        /// A random id chosen by the proposer.
         id: DatabaseId,
-        /// What holds in it, and its shards.
+        /// The settings and shard rules.
         rules: Box<DatabaseRules>,
     },
-    /// A database is dropped, with its shards and their logs.
+    /// Drops a database with all its shards, or a name reserved for an import.
     DropDatabase {
-        /// Its name.
+        /// The database name.
         name: String,
     },
-    /// A database gets other rules while it runs. Shards that the rules name and that it lacks are
-    /// added; those that it has and the rules do not name follow `*`, but for those that are
-    /// dropped by name: leaving a shard out of a file by mistake loses nothing.
+    /// Replaces a database's rules. Newly named shards are created. Existing shards that the rules
+    /// omit follow `*` unless they are listed in `drop`, so an accidental omission loses no data.
     Configure {
-        /// Its name.
+        /// The database name.
         name: String,
-        /// The one that was meant.
+        /// The expected database id, which guards against a recreated database.
         id: DatabaseId,
-        /// All that holds from now on.
+        /// The complete new rules.
         rules: Box<DatabaseRules>,
-        /// Shards that go, with their logs; the rules may not name them.
+        /// The shards to drop. The rules must not name them.
         drop: BTreeSet<String>,
     },
-    /// A database gets another shard.
+    /// Adds a shard to a database.
     AddShard {
-        /// The database.
+        /// The database name.
         name: String,
-        /// The one that was meant.
+        /// The expected database id.
         id: DatabaseId,
-        /// The name of the shard.
+        /// The shard name.
         shard: String,
-        /// Its own rules; what they do not say is as for all shards.
+        /// The shard's rules. Unset ones are inherited from the database.
         rules: Box<ShardRules>,
     },
-    /// A shard is dropped, with its log.
+    /// Drops a shard.
     DropShard {
-        /// The database.
+        /// The database name.
         name: String,
-        /// The one that was meant.
+        /// The expected database id.
         id: DatabaseId,
-        /// The shard.
+        /// The shard name.
         shard: String,
     },
-    /// A shard gets a static owner, or none.
+    /// Sets or clears a shard's static owner.
     SetOwner {
-        /// The database.
+        /// The database name.
         name: String,
-        /// The one that was meant.
+        /// The expected database id.
         id: DatabaseId,
-        /// The shard.
+        /// The shard name.
         shard: String,
-        /// The name of the owner; it must have a place.
+        /// The owner's server name. The shard must be placed on it.
         owner: Option<String>,
     },
-    /// The leader of a shard's log says how far a copy is. Nothing else makes a copy `ONLINE`.
+    /// Sets a copy's status, normally at the request of the shard's leader. No other command brings
+    /// an existing copy `ONLINE`.
     SetCopy {
         /// The shard's log.
         log: LogId,
-        /// Whose copy.
+        /// The server with the copy.
         node: NodeId,
-        /// How far it is: see [`CopyStatus::may_become`].
+        /// The new status: see [`CopyStatus::may_become`].
         status: CopyStatus,
-        /// The version of the document that the leader judged by. Refused if the shard's copies
-        /// have changed since: a grant that was overtaken by its server's leaving is void.
+        /// The configuration version that the request is based on. It is rejected if the shard's
+        /// copies have changed since, for example because the server went away.
         judged_at: ConfigVersion,
     },
-    /// An operator puts a copy out of use (`OFFLINE`), or takes it back (`NOT_AVAILABLE`, from where
-    /// it comes online again).
+    /// An operator takes a copy `OFFLINE`, or returns it to `NOT_AVAILABLE` so that it can come
+    /// online again.
     SetOffline {
         /// The shard's log.
         log: LogId,
-        /// Whose copy.
+        /// The server with the copy.
         node: NodeId,
-        /// Out of use or back.
+        /// `true` to take the copy offline, `false` to return it.
         offline: bool,
     },
-    /// The leader of a shard's log, having committed an entry of its own term, has seen these nodes
-    /// hold the log: none of them may begin it any more.
+    /// Records that these nodes hold a shard's log and must never initialize it again. Sent by the
+    /// shard's leader after it has committed an entry of its own term.
     Born {
         /// The shard's log.
         log: LogId,
-        /// Who holds it, the leader included.
+        /// The nodes that hold the log, including the leader.
         nodes: BTreeSet<NodeId>,
     },
-    /// This cluster offers to take in `cluster`, and from here on may not dissolve itself.
+    /// Offers to absorb `cluster`. This cluster cannot dissolve while the offer stands.
     Absorb {
-        /// The other one.
+        /// The cluster to absorb.
         cluster: ClusterId,
     },
-    /// The offer is taken back: crossed offers, the larger cluster id withdraws.
+    /// Withdraws an offer, for example because both clusters made one and this one has the larger
+    /// id.
     WithdrawAbsorb {
-        /// The other one.
+        /// The cluster that received the offer.
         cluster: ClusterId,
     },
-    /// The other cluster has committed its `Dissolve`.
+    /// Records that another cluster has committed its dissolution into this one.
     Absorbed {
-        /// The other one.
+        /// The dissolved cluster.
         cluster: ClusterId,
     },
-    /// A cluster of one server is to bring its databases: their names are kept for it, and from here
-    /// on this cluster may not dissolve.
+    /// Reserves database names for an import from a single-server cluster. This cluster cannot
+    /// dissolve while the reservation stands.
     Reserve {
-        /// The other one.
+        /// The source cluster.
         cluster: ClusterId,
-        /// What it brings.
+        /// The importer and its databases.
         bringing: Box<Bringing>,
     },
-    /// The other one does not bring them, by its own word.
+    /// Releases a reservation because the source cluster will not import.
     Release {
-        /// The other one.
+        /// The source cluster.
         cluster: ClusterId,
-        /// The last question that it has asked.
+        /// The source's latest request. A newer reservation is not released.
         attempt: Attempt,
     },
-    /// This cluster of one server ends, and brings its databases to the other one.
+    /// Dissolves this single-server cluster, so that its server imports the databases into another.
     DissolveBringing {
-        /// The other one.
+        /// The target cluster.
         into: ClusterId,
-        /// Where its servers are.
+        /// The addresses of the target's servers.
         addresses: Vec<SocketAddr>,
-        /// What the other one has reserved: refused unless it is all there is.
+        /// The databases that the target has reserved. They must match this cluster's exactly.
         databases: Vec<Brought>,
     },
-    /// This cluster ends; its servers join the other one with new ids.
+    /// Dissolves this empty cluster. Its servers join another with new ids.
     Dissolve {
-        /// The other one.
+        /// The cluster to join.
         into: ClusterId,
-        /// Where its servers are.
+        /// The addresses of that cluster's servers.
         addresses: Vec<SocketAddr>,
     },
-    /// `recover --unsafe`: one survivor goes on alone under a new cluster id.
+    /// `recover --unsafe`: one surviving server continues alone under a new cluster id.
     Recover {
-        /// The new id.
+        /// The new cluster id.
         cluster: ClusterId,
-        /// Who goes on.
+        /// The surviving server.
         survivor: NodeId,
     },
-    /// A user comes, changes or goes.
+    /// Adds, changes or drops a user.
     User {
-        /// Its name.
+        /// The user name.
         name: String,
-        /// What.
+        /// The change.
         change: UserChange,
     },
     /// As `DissolveBringing`, but some databases are archived instead of imported. Requires
@@ -282,20 +283,19 @@ pub enum ConfigCommand {
 }
 
 impl ConfigCommand {
-    /// Creates a database as without a file: one shard, on every server.
+    /// Creates a database with the default rules: one shard, placed on every server.
     #[must_use]
     pub fn create_database(name: impl Into<String>, id: DatabaseId) -> Self {
         Self::CreateDatabase { name: name.into(), id, rules: Box::default() }
     }
 
-    /// Whether only the leader of a shard's log may ask for it, and the coordinator should make
-    /// sure that it is one who asks.
+    /// Whether this command is reserved for a shard's leader.
     #[must_use]
     pub fn is_of_shard_leader(&self) -> bool {
         matches!(self, Self::SetCopy { .. } | Self::Born { .. })
     }
 
-    /// Whether it is an operator's, who may ask any server.
+    /// Whether an operator may submit this command, through any server.
     #[must_use]
     pub fn is_of_operator(&self) -> bool {
         matches!(
@@ -312,8 +312,8 @@ impl ConfigCommand {
         )
     }
 
-    /// Whether, applied a second time, it would be refused or meet something that has come since,
-    /// so that it must not be sent again while its first outcome is unknown.
+    /// Whether the command must not be resent while its outcome is unknown. A second application
+    /// would be rejected, or would affect something created in between.
     #[must_use]
     pub fn is_once(&self) -> bool {
         match self {
@@ -327,7 +327,7 @@ impl ConfigCommand {
         }
     }
 
-    /// Whether it can lengthen the document by more than a few bytes.
+    /// Whether the command can grow the encoded configuration by more than a few bytes.
     pub(super) fn lengthens(&self) -> bool {
         matches!(
             self,
@@ -344,12 +344,12 @@ impl ConfigCommand {
     }
 }
 
-/// What a command did.
+/// The effect of a successful command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Applied {
-    /// The document changed and has a new version.
+    /// The configuration changed and has a new version.
     Changed,
-    /// The document already was so.
+    /// The configuration was already in the requested state.
     Unchanged,
 }
 

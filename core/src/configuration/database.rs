@@ -1,4 +1,4 @@
-//! Databases, their shards, and the copies of these: what the document says of them.
+//! The configuration types for databases, shards and copies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,17 +12,18 @@ use crate::raft::Membership;
 
 /// The shard that every database has.
 pub const MAIN: &str = "main";
-/// The name that gives defaults to all shards, and governs [`MAIN`] unless that is named itself.
+/// The name `*`. As a shard name it sets the defaults for all shards, including [`MAIN`].
 pub const EVERY: &str = "*";
-/// Names that OrientDB's files use for clusters which hold nothing here: accepted, never a shard.
+/// Names of OrientDB's internal clusters. Configuration files may list them, but they never become
+/// shards.
 pub const HOLLOW: [&str; 2] = ["internal", "index"];
 
 /// How many copies must take part in a write or a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum QuorumRule {
-    /// So many, at least one.
+    /// A fixed number; 0 counts as 1.
     Count(u32),
-    /// N/2+1 of the voters. For an even number that is one more than the log itself needs.
+    /// N/2+1 of the voters. With an even N this is one more than Raft needs with the tie-breaker.
     #[default]
     Majority,
     /// All voters.
@@ -30,7 +31,8 @@ pub enum QuorumRule {
 }
 
 impl QuorumRule {
-    /// How many of `voters` copies that is; never 0. A number may ask for more than there are.
+    /// The number of copies required when there are `voters` voters. Never 0; a fixed count may
+    /// exceed `voters`.
     #[must_use]
     pub fn copies(self, voters: usize) -> usize {
         match self {
@@ -41,53 +43,53 @@ impl QuorumRule {
     }
 }
 
-/// `executionMode`: when a write is answered.
+/// `executionMode`: when a write is acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum ExecutionMode {
-    /// As [`ExecutionMode::Synchronous`], unless the client asks otherwise.
+    /// Like [`ExecutionMode::Synchronous`], unless the client requests otherwise.
     #[default]
     Undefined,
-    /// When as many copies as `writeQuorum` says are durable.
+    /// Once the write is durable on `writeQuorum` copies.
     Synchronous,
-    /// When the log commits, without waiting for a larger write quorum.
+    /// Once Raft commits the write, without waiting for a larger write quorum.
     Asynchronous,
 }
 
-/// An entry of a shard's list of servers, as an operator writes it.
+/// An entry in a shard's server list, as written by an operator.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum PlaceRule {
-    /// The server of that name, whether it is there or not.
+    /// The server of this name, even if it is not in the cluster yet.
     Server(String),
-    /// `<NEW_NODE>`: whoever joins.
+    /// `<NEW_NODE>`: every server that is not listed by name.
     NewNode,
 }
 
-/// What holds for a whole database. Its shards may override quorums and `readYourWrites`.
+/// The settings of a database. Shards may override the quorums and `readYourWrites`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Settings {
-    /// How many copies are durable before a write is acknowledged.
+    /// How many copies must have a write on disk before it is acknowledged.
     pub write_quorum: QuorumRule,
-    /// How many copies agree on a read; 1 is the local copy.
+    /// The read quorum. With 1, reads use the local copy; with more, they are linearizable.
     pub read_quorum: QuorumRule,
-    /// Whether a client sees its own writes on whatever server it asks.
+    /// Whether a client sees its own writes on every server.
     pub read_your_writes: bool,
-    /// When a write is answered.
+    /// When a write is acknowledged.
     pub execution_mode: ExecutionMode,
-    /// Whether a server that is to hold a copy downloads it by itself.
+    /// Whether a server automatically fetches a copy of each shard placed on it.
     pub auto_deploy: bool,
-    /// Roles in this database by server name, `*` for all others. A server that is a replica of the
-    /// cluster is one here too, whatever stands here.
+    /// Roles in this database by server name, with `*` for all others. A replica of the cluster is
+    /// always a replica here too.
     pub roles: BTreeMap<String, Role>,
-    /// `servers` of `*`: where a shard is that does not say so itself.
+    /// `servers` of `*`: the placement of shards that have none of their own.
     pub places: Vec<PlaceRule>,
-    /// `owner` of `*`.
+    /// `owner` of `*`: the static owner of those shards.
     pub owner: Option<String>,
-    /// `dataCenters`: names of servers by data centre. Clients prefer those of their own.
+    /// `dataCenters`: server names by data centre. Clients prefer servers in their own.
     pub data_centers: BTreeMap<String, Vec<String>>,
 }
 
 impl Settings {
-    /// A server goes on under another name in the data centres.
+    /// Renames a server in the data centre lists.
     pub(super) fn rename_in_data_centers(&mut self, from: &str, to: &str) {
         for names in self.data_centers.values_mut() {
             if names.iter().any(|name| name == from) {
@@ -99,7 +101,7 @@ impl Settings {
 }
 
 impl Default for Settings {
-    /// As the file that OrientDB 2.2 ships: everything everywhere, majority, readers local.
+    /// The defaults of OrientDB 2.2: every shard on every server, majority writes and local reads.
     fn default() -> Self {
         Self {
             write_quorum: QuorumRule::Majority,
@@ -118,26 +120,27 @@ impl Default for Settings {
 /// A named set of shards.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Database {
-    /// Which one; a later database of the same name has another.
+    /// The unique id. A database recreated under the same name gets a new one.
     pub id: DatabaseId,
     /// The configuration version that created it.
     pub created: ConfigVersion,
-    /// What holds for all its shards.
+    /// The settings for all shards.
     pub settings: Settings,
-    /// The shards by name; [`MAIN`] is always among them. Versions of the document share those that
-    /// have not changed.
+    /// The shards by name, always including [`MAIN`]. Unchanged shards are shared between
+    /// configuration versions.
     pub shards: BTreeMap<String, Arc<Shard>>,
 }
 
 impl Database {
-    /// What `server` is in this database: a master only if the cluster and the database say so.
+    /// The role of `server` in this database: master only if both the cluster and the database say
+    /// so.
     #[must_use]
     pub fn role_of(&self, server: &Server) -> Role {
         role_in(&self.settings, server)
     }
 }
 
-/// What `server` is where `settings` hold.
+/// The effective role of `server` under `settings`.
 pub(super) fn role_in(settings: &Settings, server: &Server) -> Role {
     if server.role == Role::Replica {
         return Role::Replica;
@@ -145,37 +148,37 @@ pub(super) fn role_in(settings: &Settings, server: &Server) -> Role {
     role_of_name(settings, &server.name)
 }
 
-/// What a server of that name is where `settings` hold, as far as these say.
+/// The role that `settings` give to a server name, ignoring its role in the cluster.
 pub(super) fn role_of_name(settings: &Settings, name: &str) -> Role {
     let listed = settings.roles.get(name).or_else(|| settings.roles.get(EVERY));
     listed.copied().unwrap_or(Role::Master)
 }
 
-/// An entry of a shard's list of servers, in the document.
+/// An entry in a shard's server list, as stored in the configuration.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Place {
-    /// The server of that name. It stays listed while that server is away, removed or not there yet.
+    /// A server listed by name. The entry stays while that server is away, removed or not yet
+    /// joined.
     Named(String),
-    /// A server that joined through the `<NEW_NODE>` mark. It goes when the server is removed.
+    /// A server added through `<NEW_NODE>`. The entry is deleted when the server is removed.
     Joined(NodeId),
-    /// `<NEW_NODE>`: a joining server is inserted before it.
+    /// The `<NEW_NODE>` marker. Joining servers are inserted before it.
     NewNode,
 }
 
-/// How far a copy is.
+/// The status of one server's copy of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum CopyStatus {
-    /// It cannot serve: its server is away, or it has not begun, or has failed.
+    /// The copy cannot serve: its server is away, it is not initialized, or it has failed.
     NotAvailable,
-    /// It is catching up or being copied.
+    /// The copy is catching up or receiving a snapshot.
     Synchronizing,
-    /// It serves: granted by the leader of the shard's log when it had caught up.
+    /// The copy serves requests. The shard's leader grants this once the copy has caught up.
     Online,
-    /// It was online and is being backed up: it follows, but neither serves nor owns.
+    /// The copy is being backed up. It replicates the log, but neither serves nor owns the shard.
     Backup,
-    /// Put out of use by an operator, and only an operator ends it: it survives its server's
-    /// leaving and coming back.
+    /// An operator took the copy out of service. Only an operator ends this; it survives restarts.
     Offline,
 }
 
@@ -192,11 +195,10 @@ impl fmt::Display for CopyStatus {
 }
 
 impl CopyStatus {
-    /// Whether the leader of the shard's log may change a copy from this status to `to`.
+    /// Whether the shard's leader may change a copy from this status to `to`.
     ///
-    /// A copy comes online from anywhere it may serve from; a backup begins and ends at `Online`;
-    /// whatever serves or is on its way may fail. Nothing leads into `Offline` or out of it: that
-    /// is an operator's.
+    /// `Backup` can be entered only from `Online`, and any active copy may become `NotAvailable`.
+    /// Only an operator moves a copy into or out of `Offline`.
     #[must_use]
     pub fn may_become(self, to: Self) -> bool {
         use CopyStatus::{Backup, NotAvailable, Offline, Online, Synchronizing};
@@ -210,22 +212,23 @@ impl CopyStatus {
         }
     }
 
-    /// Whether the copy is known to hold what its log has committed, but for what is on its way.
+    /// Whether the copy is known to hold all committed entries, apart from those in flight.
     #[must_use]
     pub fn is_whole(self) -> bool {
         matches!(self, Self::Online | Self::Backup)
     }
 }
 
-/// The unit of placement, replication and copying: one file with a log of its own.
+/// The unit of placement and replication: one SQLite file with its own Raft log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Shard {
-    /// Its log: unique in the cluster for ever, never used again for another shard.
+    /// The log id, which is never reused in this cluster.
     pub log: LogId,
-    /// Who is to hold a copy, in order. Each server once, and the mark at most once.
+    /// The servers that should hold a copy, in order. Each server and the `<NEW_NODE>` marker
+    /// appear at most once.
     pub places: Vec<Place>,
-    /// The static owner, by name; always one of `places`. Kept while that server is away, and then
-    /// nobody owns the shard.
+    /// The name of the static owner, which is always in `places`. While that server is away, the
+    /// shard has no owner.
     pub owner: Option<String>,
     /// Overrides [`Settings::write_quorum`].
     pub write_quorum: Option<QuorumRule>,
@@ -233,38 +236,38 @@ pub struct Shard {
     pub read_quorum: Option<QuorumRule>,
     /// Overrides [`Settings::read_your_writes`].
     pub read_your_writes: Option<bool>,
-    /// The copy of every server in `places`.
+    /// The status of the copy on each server in `places`.
     pub copies: BTreeMap<NodeId, CopyStatus>,
-    /// The configuration version that last changed a copy's status, or who has a copy. What a
-    /// leader judged by an earlier version counts for nothing.
+    /// The configuration version that last changed `copies`. Status requests based on an earlier
+    /// version are rejected.
     pub revised: ConfigVersion,
-    /// How its log begins, until every copy that may begin it is known to have.
+    /// How the log is bootstrapped. `None` once no initial voter may still initialize it.
     pub founding: Option<Founding>,
 }
 
-/// Where the content of a shard lies that is brought from another cluster: in what the directory of its
-/// holder was there.
+/// The location of an imported shard's content in the importer's former data directory.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Origin {
-    /// The cluster that has dissolved.
+    /// The dissolved source cluster.
     pub cluster: ClusterId,
-    /// What the holder was called in it.
+    /// The importer's id in the source cluster.
     pub node: NodeId,
-    /// The shard's log there.
+    /// The shard's log in the source cluster.
     pub log: LogId,
 }
 
-/// How a shard's log begins.
+/// The bootstrap state of a shard's log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Founding {
-    /// The membership in the log's first entry. Constant.
+    /// The membership in the log's first entry. It never changes.
     pub first: Membership,
-    /// The voters of `first` that may still write that entry. Only ever shrinks; never empty, for
-    /// then there is no founding any more.
+    /// The initial voters that may still write the first entry. The set only shrinks, and the
+    /// bootstrap state is deleted when it becomes empty.
     pub unborn: BTreeSet<NodeId>,
-    /// Whether a leader of the log was ever seen, hence a quorum of `first` that holds it.
+    /// Whether the log has had a leader, which implies that a quorum of the initial voters holds
+    /// it.
     pub led: bool,
-    /// The content that the log begins behind, which only the one voter of `first` has; `None`: it
-    /// begins empty.
+    /// The imported content that the log starts from, held by the only initial voter. `None` for an
+    /// empty shard.
     pub origin: Option<Origin>,
 }

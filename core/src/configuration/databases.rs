@@ -1,4 +1,4 @@
-//! Databases come, change and go.
+//! Applies the commands that create, change and drop databases, shards and copies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,7 +38,7 @@ pub(super) fn transition(
             set_offline(held, *log, *node, *offline)
         }
         ConfigCommand::Born { log, nodes } => born(held, *log, nodes),
-        other => unreachable!("no command about databases: {other:?}"),
+        other => unreachable!("not a database command: {other:?}"),
     }
 }
 
@@ -62,8 +62,9 @@ pub(super) fn new_database(
     if check_server_name(name).is_err() {
         return Err(Rejection::BadDatabaseName { name: name.chars().take(80).collect() });
     }
-    // Names become directories, and not every file system tells upper from lower case.
-    if let Some(taken) = held.databases.keys().find(|held| held.eq_ignore_ascii_case(name)) {
+    // Names become directories, and some file systems are case-insensitive.
+    if let Some(taken) = held.databases.keys().find(|existing| existing.eq_ignore_ascii_case(name))
+    {
         return Err(Rejection::DatabaseExists { name: taken.clone() });
     }
     if let Some((cluster, bringing)) = held.reserved(name) {
@@ -92,7 +93,7 @@ fn configure(
     put(held, name, changed, rules, Judged::Now)
 }
 
-/// The database with the settings of `rules` and without the shards that go.
+/// The database with the new settings and without the dropped shards.
 pub(super) fn changed_database(
     held: &Configuration,
     name: &str,
@@ -114,7 +115,7 @@ pub(super) fn changed_database(
     Ok(database)
 }
 
-/// Gives `database` the shards that `rules` ask for, and puts it into the document.
+/// Builds the shards of `database` from `rules` and stores it in the configuration.
 fn put(
     held: &mut Configuration,
     name: &str,
@@ -128,8 +129,8 @@ fn put(
     }
 }
 
-/// The database with the shards that `rules` ask for, and the last log then; or all that is wrong,
-/// each thing once, and at least one.
+/// Builds the shards of `database` from `rules`. Returns it with the highest log id in use, or a
+/// non-empty list of distinct problems.
 pub(super) fn make(
     held: &Configuration,
     name: &str,
@@ -141,7 +142,7 @@ pub(super) fn make(
     let mut names = shard_names(rules);
     names.extend(database.shards.keys().cloned());
     if let Err(problem) = check_room(held, name, names.len()) {
-        // Too many to look at each.
+        // There are too many shards to check each one.
         problems.push(problem);
         return Err(problems);
     }
@@ -171,7 +172,7 @@ pub(super) fn make(
     Ok((database, last))
 }
 
-/// Puts `database` in its place, unless it is there already.
+/// Stores `database` in the configuration and reports whether anything changed.
 fn replace(
     held: &mut Configuration,
     name: &str,
@@ -308,7 +309,7 @@ fn put_copy(held: &mut Configuration, log: LogId, node: NodeId, to: CopyStatus) 
     Applied::Changed
 }
 
-/// Changes one shard and leaves all others shared with the version before.
+/// Changes one shard. All others stay shared with the previous version.
 fn change_shard(
     held: &mut Configuration,
     database: &str,
@@ -370,7 +371,7 @@ fn check_new_shard<'a>(
     mut held: impl Iterator<Item = &'a String>,
 ) -> Result<(), Rejection> {
     check_shard_name(database, shard)?;
-    match held.find(|held| held.eq_ignore_ascii_case(shard)) {
+    match held.find(|existing| existing.eq_ignore_ascii_case(shard)) {
         Some(taken) => {
             let (database, shard) = (database.to_owned(), taken.clone());
             Err(Rejection::ShardExists { database, shard })
@@ -379,7 +380,7 @@ fn check_new_shard<'a>(
     }
 }
 
-/// Whether the database `name` may come to have `asked` shards.
+/// Checks the per-database and cluster-wide shard limits for a new shard count of database `name`.
 fn check_room(held: &Configuration, name: &str, asked: usize) -> Result<(), Rejection> {
     let max = Configuration::SHARDS_MAX;
     if asked > max {

@@ -7,10 +7,10 @@ use super::server::{Addresses, Role, Server, ServerStatus};
 use super::{archiving, bringing, databases, merging, servers, users};
 use crate::ids::{ClusterId, ConfigVersion, LogId, NodeId, Start};
 
-/// Applies `command` to the document; on a refusal it is as before.
+/// Applies `command` to the configuration, which is `None` before the cluster is bootstrapped.
 ///
 /// # Errors
-/// A [`Rejection`], the same on every node.
+/// A [`Rejection`], which is the same on every node. The configuration is then unchanged.
 pub fn apply(
     document: &mut Option<Configuration>,
     command: &ConfigCommand,
@@ -46,8 +46,8 @@ pub fn apply(
     Ok(applied)
 }
 
-/// The document must fit the packet that brings it to a server which lags, also when all have come who
-/// are awaited. One that is too long all the same may still become shorter.
+/// The configuration, including all reserved imports, must fit in one snapshot packet. A
+/// configuration that is already too large may still shrink.
 fn check_length(before: &Configuration, after: &Configuration) -> Result<(), Rejection> {
     let (bytes, max) = (after.bytes_promised(), Configuration::BYTES_MAX);
     if bytes > max && bytes > before.bytes_promised() {
@@ -65,7 +65,7 @@ fn found(
     let version = ConfigVersion(1);
     let founder = Server {
         name: name.to_owned(),
-        // Somebody must be able to decide: the founder is a master whatever the file says of it.
+        // The first server must vote, so it is a master whatever the defaults say.
         role: Role::Master,
         registration: defaults.registration_of(name),
         status: ServerStatus::Online,
@@ -114,7 +114,7 @@ fn transition(held: &mut Configuration, command: &ConfigCommand) -> Result<Appli
         }
         ConfigCommand::Absorb { cluster } => merging::absorb(held, *cluster),
         ConfigCommand::WithdrawAbsorb { cluster } => match held.absorbed.get(cluster) {
-            // What was reserved is not this cluster's to take back: see `bringing`.
+            // An offer with a reservation is released only by the source cluster or an operator.
             Some(Absorption::Offered) if held.bringing.contains_key(cluster) => {
                 Ok(Applied::Unchanged)
             }

@@ -1,4 +1,4 @@
-//! The configuration: the one replicated document that says what the cluster is.
+//! The cluster configuration: the replicated state that lists servers, databases and users.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,28 +13,29 @@ use super::server::{Registration, Role, Server};
 use super::user::User;
 use crate::ids::{ClusterId, ConfigVersion, LogId, NodeId, Start};
 
-/// What becomes of a dynamic server that stays unreachable (`autoRemoveOfflineServers`).
+/// When an unreachable dynamic server is removed (`autoRemoveOfflineServers`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum AutoRemove {
-    /// Removed as soon as it counts as unreachable (0, the default).
+    /// As soon as it is considered unreachable (0, the default).
     #[default]
     AtOnce,
-    /// `AWAY` first; removed unless it is back within so many milliseconds.
+    /// After it has been `AWAY` for this many milliseconds.
     AfterMs(u64),
-    /// Never removed by itself (−1): treated like a static one.
+    /// Never (−1), like a static server.
     Never,
 }
 
-/// Cluster-wide defaults, taken from the founder's database JSON.
+/// Cluster-wide defaults, from the database configuration file of the server that bootstrapped the
+/// cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Defaults {
-    /// `newNodeStrategy`: what a joining server is registered as when it is not listed in `roles`.
+    /// `newNodeStrategy`: the registration of a joining server that is not listed in `roles`.
     pub new_node_strategy: Registration,
     /// `servers`: roles by server name; `*` is for all others. A server named here is static.
     pub roles: BTreeMap<String, Role>,
     /// `distributed.autoRemoveOfflineServers`.
     pub auto_remove: AutoRemove,
-    /// `--expect`: no database may be created before so many servers were members at once.
+    /// `--expect`: no database can be created until the cluster has had this many servers at once.
     pub expect: u32,
 }
 
@@ -67,76 +68,77 @@ impl Defaults {
     }
 }
 
-/// How far the absorption of another cluster of the same name has come.
+/// The state of a merge with another cluster of the same group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Absorption {
-    /// Announced: from here on this cluster may not dissolve.
+    /// This cluster has offered to absorb the other, and cannot dissolve itself meanwhile.
     Offered,
-    /// The other cluster is known to have committed its `Dissolve`. Remembered for stragglers.
+    /// The other cluster has committed its dissolution. The record lets its stragglers follow.
     Done,
-    /// The other cluster was given up by `recover --unsafe`, and this one goes on from it. Those of
-    /// its servers that hold no database may follow.
+    /// This cluster was created from the other by `recover --unsafe`. The other's servers may
+    /// follow if they hold no database.
     Abandoned,
 }
 
-/// The document. Changed only by [`crate::configuration::ConfigCommand`]s, in log order.
+/// The cluster configuration. It changes only through [`crate::configuration::ConfigCommand`]s,
+/// applied in log order.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Configuration {
-    /// Which cluster.
+    /// The cluster id.
     pub cluster: ClusterId,
-    /// The cluster in which its logs were begun: itself, or the first of those that it was recovered
-    /// from, one out of the other. What the copies of its shards call themselves.
+    /// The id that the cluster had when it was bootstrapped, before any recovery. Shard copies are
+    /// stamped with it.
     pub origin: ClusterId,
-    /// Its group name.
+    /// The group name.
     pub group: String,
-    /// Rises by one with every change.
+    /// Increases by one with every change.
     pub version: ConfigVersion,
     /// Every server, by node id.
     pub servers: BTreeMap<NodeId, Server>,
-    /// What joining servers become.
+    /// The defaults for joining servers.
     pub defaults: Defaults,
     /// Whether [`Defaults::expect`] has ever been met; stays true.
     pub expect_met: bool,
-    /// Whose turn it is to own a shard: one slot for each server that is in, or was and may be back.
-    /// A newcomer takes the slot of one that is gone. At most [`Configuration::SERVERS_MAX`].
+    /// The slots used to spread shard ownership: one for each current or former server. A new
+    /// server reuses the slot of a removed one. At most [`Configuration::SERVERS_MAX`].
     pub turns: Vec<NodeId>,
     /// The databases, by name; at most [`Configuration::DATABASES_MAX`].
     pub databases: BTreeMap<String, Arc<Database>>,
-    /// The last log id that was given to a shard. None is ever given twice.
+    /// The highest log id assigned to a shard. Ids are never reused.
     pub last_log: LogId,
     /// Clusters that dissolve, or have dissolved, into this one; at most
     /// [`Configuration::ABSORBED_MAX`].
     pub absorbed: BTreeMap<ClusterId, Absorption>,
-    /// Servers that an operator took out, and when; forgotten when they join again. At most
-    /// [`Configuration::EXPELLED_MAX`], the oldest fall out.
+    /// Servers that an operator removed, with the version of the removal, until they rejoin. The
+    /// newest [`Configuration::EXPELLED_MAX`] are kept.
     pub expelled: BTreeMap<NodeId, ConfigVersion>,
-    /// The last start of each server that was in, and when it went; forgotten when it joins again. By
-    /// it a newcomer tells the directory of such a server from an old copy of it, which may lack what
-    /// the server has promised. At most [`Configuration::DEPARTED_MAX`], the oldest fall out.
+    /// The removal version and last incarnation of each former server, until it rejoins. This lets
+    /// any member detect an outdated copy of that server's data directory, which may lack
+    /// acknowledged entries. The newest [`Configuration::DEPARTED_MAX`] are kept.
     pub departed: BTreeMap<NodeId, (ConfigVersion, Start)>,
-    /// What clusters of one server are to bring, from when the names are kept for them until they
-    /// come. Whoever is in here is in `absorbed` as well.
+    /// Import reservations by source cluster, until the importer joins. Every key is also in
+    /// `absorbed`.
     pub bringing: BTreeMap<ClusterId, Bringing>,
-    /// The cluster that this one has dissolved into: final.
+    /// Set once this cluster has dissolved. No further command is accepted.
     pub dissolved_into: Option<Dissolved>,
-    /// Who may use the cluster over HTTP, by name; nobody: only who is on a server's own machine.
-    /// At most [`Configuration::USERS_MAX`]. If there is any user, one is an admin.
+    /// The HTTP users by name, at most [`Configuration::USERS_MAX`]. If there are any, one is an
+    /// admin. Without users, only clients on a server's own host have access.
     pub users: BTreeMap<String, Arc<User>>,
 }
 
-/// Where the members of a dissolved cluster go.
+/// The cluster that the members of a dissolved cluster join.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Dissolved {
     /// The cluster to join.
     pub into: ClusterId,
-    /// Where its servers were when it made the offer; at most 16.
+    /// The addresses of up to 16 of its servers, at the time of the dissolution.
     pub addresses: Vec<SocketAddr>,
-    /// Whether its one server brings its databases there.
+    /// Whether this cluster's only server imports its databases there.
     pub brings: bool,
 }
 
 impl Configuration {
-    /// The last start of a server, also of one that is in no more, as far as the cluster knows.
+    /// The last recorded incarnation of a current or former server.
     #[must_use]
     pub fn last_start(&self, node: NodeId) -> Option<Start> {
         match self.servers.get(&node) {
@@ -145,7 +147,7 @@ impl Configuration {
         }
     }
 
-    /// The data centres that a server is listed in, by whatever database.
+    /// The data centres in which any database lists the server.
     #[must_use]
     pub fn data_centers_of(&self, server: &str) -> Vec<String> {
         let all = self.databases.values().flat_map(|database| &database.settings.data_centers);
@@ -156,33 +158,33 @@ impl Configuration {
 
     /// How many absorbed clusters are remembered.
     pub const ABSORBED_MAX: usize = 64;
-    /// How many servers taken out by an operator are remembered.
+    /// How many servers removed by an operator are remembered.
     pub const EXPELLED_MAX: usize = 64;
-    /// How many starts of servers that are gone are remembered.
+    /// How many incarnations of former servers are remembered.
     pub const DEPARTED_MAX: usize = 256;
-    /// How many servers a cluster may have: the full mesh and the quorums are made for this.
+    /// The maximum number of servers. The full mesh and the quorums are designed for this size.
     pub const SERVERS_MAX: usize = 64;
-    /// How many databases a cluster may have.
+    /// The maximum number of databases.
     pub const DATABASES_MAX: usize = 1000;
-    /// How many shards a database may have.
+    /// The maximum number of shards per database.
     pub const SHARDS_MAX: usize = 256;
-    /// How many shards all databases may have together: each has a log on every server it is on.
+    /// The maximum number of shards in the cluster. Each is a Raft log on every server that holds
+    /// it.
     pub const LOGS_MAX: usize = 4096;
-    /// How many users a cluster may have.
+    /// The maximum number of users.
     pub const USERS_MAX: usize = 256;
-    /// How long the encoded document may get by creating, configuring, joining or renaming, in
-    /// bytes. The document travels whole, as the snapshot of the configuration log, in one packet
-    /// ([`crate::wire::PACKET_BYTES_MAX`]); the rest of that is for what else is in the packet, and
-    /// for the little by which other commands lengthen the document.
+    /// The maximum encoded size, in bytes, to which commands may grow the configuration. It is sent
+    /// as a Raft snapshot in a single packet ([`crate::wire::PACKET_BYTES_MAX`]). The margin covers
+    /// the rest of the packet and the small growth from commands that are not checked.
     pub const BYTES_MAX: usize = 6 * 1024 * 1024;
 
-    /// How long the document is on the wire and on disk, in bytes.
+    /// The encoded size on the wire and on disk, in bytes.
     #[must_use]
     pub fn encoded_bytes(&self) -> usize {
         postcard::serialize_with_flavor(self, Size::default()).unwrap_or(usize::MAX)
     }
 
-    /// The server of that name.
+    /// Looks up a server by name.
     #[must_use]
     pub fn by_name(&self, name: &str) -> Option<(NodeId, &Server)> {
         self.servers.iter().find(|(_, s)| s.name == name).map(|(id, s)| (*id, s))
@@ -193,7 +195,7 @@ impl Configuration {
         self.servers.iter().filter(|(_, s)| s.role == Role::Master).map(|(id, s)| (*id, s))
     }
 
-    /// Who is called what: the name, or the start of the id for one that has left.
+    /// The server's name, or its short id if it is not in the configuration.
     #[must_use]
     pub fn name_of(&self, node: NodeId) -> String {
         self.servers.get(&node).map_or_else(|| node.short(), |s| s.name.clone())

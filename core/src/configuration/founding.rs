@@ -1,37 +1,35 @@
-//! How a shard's log begins: once, with one set of voters, on each of their disks.
+//! Bootstraps a shard's log exactly once, with one set of initial voters.
 //!
-//! The entry of the configuration log that creates a shard fixes the first membership of the
-//! shard's log. Nobody sends it: each of its voters writes it by itself, as entry 1 of term 1,
-//! already committed, when it applies the document, late or early, and all write the same bytes.
-//! That is safe as the initial state of a Raft voter is: **once**. A voter that had the log, lost
-//! it, and wrote the first entry anew would have forgotten what it voted for and acknowledged:
+//! The configuration entry that creates a shard fixes its initial membership. The first log entry
+//! is not replicated: each initial voter writes identical bytes as committed entry 1 of term 1 when
+//! it applies the configuration. As with any initial Raft state, that is safe only **once** per
+//! voter. A voter that deleted the log and initialized it again would have forgotten its votes and
+//! acknowledgements:
 //!
-//! > `{A, B, C}` found the log. The shard moves to `{A, D, E}`: the log commits it, B and C drop
-//! > their copies. Later both are placed there again. Were they still allowed to write the first
-//! > entry, then B and C, two of its three voters, would elect a leader: of an empty log, beside
-//! > the one that `{A, D, E}` go on with. Two sets of voters, and two histories of one shard.
+//! > `{A, B, C}` bootstrap the log. The shard moves to `{A, D, E}`, and B and C delete their
+//! copies. Later the shard is placed on both again. If they could rewrite the first entry, they
+//! would be two of its three voters and elect a leader of an empty log, next to the log of `{A, D,
+//! E}`. The shard would have two histories.
 //!
-//! Hence [`Founding::unborn`]: a voter may write the first entry only while it is in there, and it
-//! leaves for ever when the leader of the log has seen it hold the log, or when it loses its place
-//! or the cluster loses it. In one case it stays although it lost its place: as long as no leader
-//! was ever seen, and those that would remain could not decide without it. Then the log may not
-//! exist until this node writes it, and without this exception a tie-breaker that crashed between
-//! the creation and its own first entry, and was removed, could never be helped. It is safe because
-//! no membership but the first is planned until a leader was seen, so that nobody had to drop it.
+//! A voter may therefore write the first entry only while it is in [`Founding::unborn`]. It leaves
+//! that set permanently when the log's leader has seen it hold the log, or when it loses its
+//! placement or is removed from the cluster.
 //!
-//! The set alone cannot do it, since the document that a node knows may be an old one: after every
-//! restart it goes through old versions again, in which it may still begin what it has dropped since.
-//! So this is asked of a node:
+//! There is one exception: an unplaced voter stays in the set if the log has never had a leader and
+//! the remaining voters are no quorum without it. Otherwise the log could never start after its
+//! tie-breaker crashed before writing the first entry and was removed. This is safe because the
+//! membership does not change until a leader was seen, so no voter has deleted the log.
 //!
-//! * Its store holds one number, *begun*: the version of the document up to which it has begun all
-//!   logs that it had to. What [`Configuration::logs_to_begin`] gives is written in one piece with the
-//!   version of that document as the new number, and nothing up to the number is begun again. A log
-//!   that the store already holds, received from its leader, is left as it is.
-//! * A node without the log answers no request for a vote in it. And a copy that it begins in another
-//!   way, by receiving the log, votes only once that log holds a membership which implements a later
-//!   version than that of the document by which the copy was begun. For it may have been a voter
-//!   before, have dropped its copy, and so have forgotten what it acknowledged: b above, having slept
-//!   through the move, would find in a blank c all that it needs to lead.
+//! The set alone is not enough, because a restarted node replays old configuration versions in
+//! which it is still pending. A node that deletes logs must also follow these rules:
+//!
+//! * It stores the configuration version through which it has initialized all its logs, atomically
+//!   with the entries from [`Configuration::logs_to_begin`], and never initializes a log from that
+//!   version or earlier again. A log already received from its leader is left unchanged.
+//! * Without the log it grants no vote. A copy created by replication votes only once its log
+//!   contains a membership from a later configuration version than the one that created the copy.
+//!   It may have been a voter before and forgotten its acknowledgements: if B above had missed the
+//!   move, an empty C would give it a quorum.
 
 use std::collections::BTreeSet;
 
@@ -49,7 +47,8 @@ impl Founding {
         Self { first, unborn, led: false, origin: None }
     }
 
-    /// Those that have lost their place may not begin the log any more, unless it needs them to.
+    /// Removes the pending voters that lost their placement, unless the log could not start without
+    /// them.
     fn forget(&mut self, placed: &BTreeSet<NodeId>) {
         let gone: Vec<NodeId> = self.unborn.difference(placed).copied().collect();
         for node in gone {
@@ -62,10 +61,11 @@ impl Founding {
 }
 
 impl Configuration {
-    /// The logs that `node` is to begin, each with its first entry, committed from the start. `begun`
-    /// is the version of the document up to which the node's store says that it has begun all; this
-    /// document's version takes its place in the same write. A log that the store holds is left as
-    /// it is.
+    /// The logs that `node` must initialize, each with its committed first entry.
+    ///
+    /// `begun` is the stored configuration version through which the node has initialized all logs.
+    /// The caller replaces it with this version in the same write, and skips logs that it already
+    /// holds.
     #[must_use]
     pub fn logs_to_begin(&self, node: NodeId, begun: ConfigVersion) -> Vec<(LogId, Entry)> {
         let first = |shard: &Shard| Some((shard.log, shard.first_entry(node, begun)?));
@@ -74,7 +74,7 @@ impl Configuration {
 }
 
 impl Shard {
-    /// The log's first entry, if `node` is to write it: see [`Configuration::logs_to_begin`].
+    /// The log's first entry, if `node` must write it: see [`Configuration::logs_to_begin`].
     #[must_use]
     pub fn first_entry(&self, node: NodeId, begun: ConfigVersion) -> Option<Entry> {
         let founding = self.founding.as_ref()?;
@@ -85,14 +85,14 @@ impl Shard {
         Some(Entry { index: Index(1), term: Term(1), payload })
     }
 
-    /// What is left to begin when only `placed` have a place.
+    /// The bootstrap state that remains when the shard is placed only on `placed`.
     pub(super) fn founding_among(&self, placed: &BTreeSet<NodeId>) -> Option<Founding> {
         let mut founding = self.founding.clone()?;
         founding.forget(placed);
         Some(founding).filter(|f| !f.unborn.is_empty())
     }
 
-    /// A leader of the log has seen `nodes` hold it.
+    /// The bootstrap state that remains after a leader has seen `nodes` hold the log.
     pub(super) fn founding_after(&self, nodes: &BTreeSet<NodeId>) -> Option<Founding> {
         let mut founding = self.founding.clone()?;
         founding.led = true;

@@ -1,4 +1,4 @@
-//! Clusters that meet, and one that is recovered.
+//! Applies the commands that merge clusters and recover a cluster from one survivor.
 
 use std::net::SocketAddr;
 
@@ -23,8 +23,8 @@ pub(super) fn absorb(held: &mut Configuration, cluster: ClusterId) -> Result<App
     Ok(Applied::Changed)
 }
 
-/// Keeps to the bound: an absorption that is over goes, never an offer that still binds nor a cluster
-/// that was abandoned. A straggler of a cluster that is forgotten is left to an operator.
+/// Enforces the size limit by evicting a completed absorption, never an open offer or an abandoned
+/// cluster. An operator must handle any straggler of an evicted cluster.
 fn forget_absorbed(held: &mut Configuration, entered: ClusterId) {
     if held.absorbed.len() <= Configuration::ABSORBED_MAX {
         return;
@@ -37,7 +37,8 @@ fn forget_absorbed(held: &mut Configuration, entered: ClusterId) {
 }
 
 pub(super) fn absorbed(held: &mut Configuration, cluster: ClusterId) -> Result<Applied, Rejection> {
-    // What was abandoned may still hold databases somewhere: nobody's word changes that.
+    // An abandoned cluster may still hold databases somewhere, so its record never changes to
+    // `Done`.
     if matches!(held.absorbed.get(&cluster), Some(Absorption::Done | Absorption::Abandoned)) {
         return Ok(Applied::Unchanged);
     }
@@ -57,9 +58,8 @@ pub(super) fn dissolve(
     end(held, into, addresses, false)
 }
 
-/// This cluster ends, unless it is taking in others, or keeps names for one, whatever it has been told of
-/// that one's end, or has taken in the one that it is to go to. One that was given up has not ended: it
-/// may have come back, with databases, and asks like any other.
+/// Dissolves this cluster, unless it has an open offer or reservation, or has already absorbed
+/// `into`. An abandoned `into` is allowed: that cluster may have returned with its databases.
 pub(super) fn end(
     held: &mut Configuration,
     into: ClusterId,
@@ -71,7 +71,7 @@ pub(super) fn end(
         return Err(Rejection::Absorbing);
     }
     if held.absorbed.get(&into) == Some(&Absorption::Done) {
-        // An old request of a cluster that has ended since.
+        // The request is outdated: `into` has dissolved since.
         return Err(Rejection::IntoEnded { into });
     }
     let addresses = addresses.iter().copied().take(16).collect();
@@ -92,15 +92,16 @@ pub(super) fn recover(
     held.turns = vec![survivor];
     found_alone(held, survivor);
     placement::adapt(held);
-    // Whoever is left of the old cluster and holds no database may join this one.
-    // Whoever was to bring something may have dissolved by now, and is awaited here.
+    // Keep only the records with a reservation, because their sources may have dissolved already.
+    // Record the old cluster as abandoned, so that its servers without databases can follow.
     held.absorbed.retain(|cluster, _| held.bringing.contains_key(cluster));
     held.absorbed.insert(held.cluster, Absorption::Abandoned);
     held.cluster = cluster;
     Ok(Applied::Changed)
 }
 
-/// A log that was never known to begin begins with the survivor alone: nobody else is left to.
+/// Makes the survivor the only initial voter of each log that it has yet to initialize, and ends
+/// the bootstrap of all others.
 fn found_alone(held: &mut Configuration, survivor: NodeId) {
     let version = held.version.next();
     placement::change_shards(held, |shard| {
@@ -114,7 +115,7 @@ fn found_alone(held: &mut Configuration, survivor: NodeId) {
     });
 }
 
-/// Gives the survivor of a recovery a place in a shard in which nobody has one any more.
+/// Places a shard on the survivor of a recovery if it has no copy on any remaining server.
 pub(crate) fn take_over(held: &mut Option<Configuration>, log: LogId, survivor: NodeId) {
     let Some(held) = held else { return };
     let name = held.name_of(survivor);

@@ -1,4 +1,4 @@
-//! What a change of the document would move: for an operator to read before it is made.
+//! Previews how a configuration change affects shard placement and ownership.
 
 use std::collections::BTreeSet;
 
@@ -11,35 +11,35 @@ use super::ownership::ShardRef;
 use super::rejection::Rejection;
 use crate::ids::{LogId, NodeId};
 
-/// Whether a shard is there before and after a change.
+/// Whether a shard exists before and after a change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Presence {
-    /// Before and after.
+    /// The shard exists before and after.
     Kept,
-    /// Only after: its log will be founded.
+    /// The shard is created.
     Added,
-    /// Only before: its log and its copies go.
+    /// The shard is dropped, with its log and copies.
     Dropped,
 }
 
-/// What a change means for one shard. Servers are given by name, in the order of the places.
+/// The effect of a change on one shard. Servers are listed by name, in placement order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShardMoves {
-    /// The database.
+    /// The database name.
     pub database: String,
-    /// The shard.
+    /// The shard name.
     pub shard: String,
-    /// Whether it comes or goes.
+    /// Whether the shard is created, dropped or kept.
     pub presence: Presence,
-    /// Who will hold a copy and does not yet.
+    /// The servers that gain a copy.
     pub gains: Vec<String>,
-    /// Who holds a copy and will not.
+    /// The servers that lose their copy.
     pub loses: Vec<String>,
-    /// Who has a place from now on and is not in the cluster.
+    /// Newly listed servers that are not in the cluster.
     pub awaited: Vec<String>,
-    /// Who owns it before.
+    /// The preferred owner before the change.
     pub owner_before: Option<String>,
-    /// Who is to own it.
+    /// The preferred owner after the change.
     pub owner_after: Option<String>,
 }
 
@@ -61,21 +61,22 @@ impl fmt::Display for ShardMoves {
             Presence::Added => f.write_str(" is new;")?,
             Presence::Dropped => f.write_str(" is dropped;")?,
         }
-        let lists = [("on", &self.gains), ("no longer on", &self.loses), ("awaits", &self.awaited)];
+        let lists =
+            [("on", &self.gains), ("no longer on", &self.loses), ("waiting for", &self.awaited)];
         for (what, names) in lists.into_iter().filter(|(_, names)| !names.is_empty()) {
             write!(f, " {what} {};", names.join(", "))?;
         }
-        let name = |owner: &Option<String>| owner.clone().unwrap_or_else(|| "nobody".to_owned());
+        let name = |owner: &Option<String>| owner.clone().unwrap_or_else(|| "none".to_owned());
         if self.owner_before == self.owner_after {
             write!(f, " owner {}", name(&self.owner_after))
         } else {
-            write!(f, " owner {}, before {}", name(&self.owner_after), name(&self.owner_before))
+            write!(f, " owner {} (was {})", name(&self.owner_after), name(&self.owner_before))
         }
     }
 }
 
-/// What differs for each shard between two versions of the document; shards for which nothing does
-/// are left out. A shard that was dropped and made anew is both dropped and added.
+/// The shards that differ between two configuration versions. A shard that was dropped and
+/// recreated appears as both dropped and added.
 #[must_use]
 pub fn what_moves(before: &Configuration, after: &Configuration) -> Vec<ShardMoves> {
     let same = |shard: ShardRef<'_>, document: &Configuration| {
@@ -96,10 +97,10 @@ pub fn what_moves(before: &Configuration, after: &Configuration) -> Vec<ShardMov
     all.into_iter().map(|(_, moves)| moves).collect()
 }
 
-/// What `command` would move, were it applied to `document` now.
+/// The shard changes that applying `command` now would cause.
 ///
 /// # Errors
-/// The [`Rejection`] that the command would meet.
+/// The [`Rejection`] of the command.
 pub fn preview(
     document: &Configuration,
     command: &ConfigCommand,
@@ -114,7 +115,7 @@ fn moves(before: Option<ShardRef<'_>>, after: Option<ShardRef<'_>>) -> ShardMove
         (Some(_), Some(after)) => (after, Presence::Kept),
         (None, Some(after)) => (after, Presence::Added),
         (Some(before), None) => (before, Presence::Dropped),
-        (None, None) => unreachable!("a shard is there before or after"),
+        (None, None) => unreachable!("a shard must exist before or after the change"),
     };
     let ids = |shard: Option<ShardRef<'_>>| -> BTreeSet<NodeId> {
         shard.map(|shard| shard.servers().map(|(id, _)| id).collect()).unwrap_or_default()

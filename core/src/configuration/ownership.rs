@@ -1,4 +1,4 @@
-//! One shard, seen together with the servers it is on: who votes, who owns, what quorums hold.
+//! A view of one shard within the configuration: its servers, voters, owner and quorums.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,23 +8,23 @@ use super::rotation;
 use super::server::{Role, Server, ServerStatus};
 use crate::ids::{LogId, NodeId};
 
-/// A shard within its document.
+/// A shard, together with the database and configuration that contain it.
 #[derive(Clone, Copy, Debug)]
 pub struct ShardRef<'a> {
-    /// The document.
+    /// The cluster configuration.
     pub document: &'a Configuration,
-    /// The name of its database.
+    /// The database name.
     pub database_name: &'a str,
-    /// Its database.
+    /// The database.
     pub database: &'a Database,
-    /// Its name.
+    /// The shard name.
     pub name: &'a str,
-    /// What the document says of it.
+    /// The shard's entry.
     pub shard: &'a Shard,
 }
 
 impl Configuration {
-    /// All shards, by database and name. Linear in their number: who asks often keeps an index.
+    /// All shards, sorted by database and name.
     pub fn shards(&self) -> impl Iterator<Item = ShardRef<'_>> {
         self.databases.iter().flat_map(move |(database_name, database)| {
             database.shards.iter().map(move |(name, shard)| {
@@ -34,7 +34,7 @@ impl Configuration {
         })
     }
 
-    /// The shard of that name.
+    /// Looks up a shard by name.
     #[must_use]
     pub fn shard<'a>(&'a self, database: &str, shard: &str) -> Option<ShardRef<'a>> {
         let (database_name, database) = self.databases.get_key_value(database)?;
@@ -42,20 +42,20 @@ impl Configuration {
         Some(ShardRef { document: self, database_name, database, name, shard })
     }
 
-    /// The shard with that log. Linear in the number of shards.
+    /// Looks up a shard by log id. Linear in the number of shards.
     #[must_use]
     pub fn shard_of(&self, log: LogId) -> Option<ShardRef<'_>> {
         self.shards().find(|shard| shard.shard.log == log)
     }
 
-    /// All shards by their logs, for whoever looks for many.
+    /// An index of all shards by log id, for repeated lookups.
     #[must_use]
     pub fn shards_by_log(&self) -> BTreeMap<LogId, ShardRef<'_>> {
         self.shards().map(|shard| (shard.shard.log, shard)).collect()
     }
 
-    /// Whether the log was a shard's that was dropped. One that is not given out yet is known by a later
-    /// document.
+    /// Whether the log belonged to a shard that was dropped. A log id not assigned yet belongs to a
+    /// later version.
     #[must_use]
     pub fn is_dropped(&self, log: LogId) -> bool {
         log <= self.last_log && self.shard_of(log).is_none()
@@ -63,7 +63,7 @@ impl Configuration {
 }
 
 impl<'a> ShardRef<'a> {
-    /// The servers that have a place, in the order of the places.
+    /// The servers on which the shard is placed, in placement order.
     pub fn servers(self) -> impl Iterator<Item = (NodeId, &'a Server)> {
         let document = self.document;
         self.shard.places.iter().filter_map(move |place| match place {
@@ -73,26 +73,26 @@ impl<'a> ShardRef<'a> {
         })
     }
 
-    /// Of [`ShardRef::servers`] those that vote and may own.
+    /// The [`ShardRef::servers`] that are masters, and so may vote and own the shard.
     pub fn masters(self) -> impl Iterator<Item = (NodeId, &'a Server)> {
         self.servers().filter(move |(_, server)| self.database.role_of(server) == Role::Master)
     }
 
-    /// Whose copies have content, as far as the document knows: also what an operator has put out of use.
+    /// The servers whose copies are recorded as holding the data, including offline ones.
     pub fn holders(self) -> impl Iterator<Item = NodeId> {
         let holds = |status: CopyStatus| status.is_whole() || status == CopyStatus::Offline;
         self.shard.copies.iter().filter(move |(_, status)| holds(**status)).map(|(node, _)| *node)
     }
 
-    /// Whether the copy of `node` is `ONLINE` and no other master's is. An operator who puts it out of use
-    /// leaves the shard without an owner.
+    /// Whether `node` has an `ONLINE` copy and no other master does. Taking it offline would leave
+    /// the shard without an owner.
     #[must_use]
     pub fn rests_on(self, node: NodeId) -> bool {
         let online = |of: NodeId| self.shard.copies.get(&of) == Some(&CopyStatus::Online);
         online(node) && !self.masters().any(|(other, _)| other != node && online(other))
     }
 
-    /// The names that have a place and no server.
+    /// The names in the placement that match no server in the cluster.
     pub fn awaited(self) -> impl Iterator<Item = &'a str> {
         self.shard.places.iter().filter_map(move |place| match place {
             Place::Named(name) if self.document.by_name(name).is_none() => Some(name.as_str()),
@@ -100,36 +100,37 @@ impl<'a> ShardRef<'a> {
         })
     }
 
-    /// How many copies are durable before a write is acknowledged.
+    /// The effective write quorum.
     #[must_use]
     pub fn write_quorum(self) -> QuorumRule {
         self.shard.write_quorum.unwrap_or(self.database.settings.write_quorum)
     }
 
-    /// How many copies agree on a read.
+    /// The effective read quorum.
     #[must_use]
     pub fn read_quorum(self) -> QuorumRule {
         self.shard.read_quorum.unwrap_or(self.database.settings.read_quorum)
     }
 
-    /// Whether reads ask the owner what was acknowledged, and not the copy at hand alone.
+    /// Whether the read quorum requires reads to be confirmed by the owner.
     #[must_use]
     pub fn reads_are_linearizable(self) -> bool {
         self.read_quorum().copies(self.masters().count()) > 1
     }
 
-    /// Whether a client sees its own writes.
+    /// The effective `readYourWrites` setting.
     #[must_use]
     pub fn read_your_writes(self) -> bool {
         self.shard.read_your_writes.unwrap_or(self.database.settings.read_your_writes)
     }
 
-    /// Who may lead the shard's log for long, the most preferred first: masters that are `ONLINE`
-    /// and whose copy is. The static owner is first if it can be, then the server in the first
-    /// place if that is named, then all in turns, which differ from log to log.
+    /// The online masters with an `ONLINE` copy, in order of preference as leader. The static owner
+    /// comes first, then the first placement if it is named, then the rest in a rotation that
+    /// differs per log.
     ///
-    /// Stable: a server that goes moves only what it was first for, and gets just that back. The
-    /// turns go by [`Configuration::turns`], which keeps the slot of one that is gone.
+    /// The order is stable: when a server goes away only its own shards move, and it gets exactly
+    /// those back. The rotation uses [`Configuration::turns`], which keeps the slots of former
+    /// servers.
     #[must_use]
     pub fn candidates(self) -> Vec<NodeId> {
         let online = |id: &NodeId| self.shard.copies.get(id) == Some(&CopyStatus::Online);
@@ -146,25 +147,26 @@ impl<'a> ShardRef<'a> {
         let in_turn = rotation::order(self.shard.log.previous().0, turns.len());
         let in_turn = in_turn.into_iter().filter_map(|slot| turns.get(slot).copied());
         let order: Vec<NodeId> = preferred.chain(in_turn).filter(|id| fit.remove(id)).collect();
-        assert!(fit.is_empty(), "every server has a slot");
+        assert!(fit.is_empty(), "every server must have an owner slot");
         order
     }
 
-    /// Who is to own the shard: execute all its writes. Nobody while its static owner cannot, or
-    /// while no copy is `ONLINE`.
+    /// The server that should own the shard and execute its writes. `None` while the static owner
+    /// is unavailable or no copy is `ONLINE`.
     #[must_use]
     pub fn preferred_owner(self) -> Option<NodeId> {
         self.preferred_leader().filter(|node| self.may_own(*node))
     }
 
-    /// Who is to lead the shard's log: its owner, or, while a static owner cannot, a caretaker, who
-    /// sees to membership, copies, reads and updates, and inserts nothing.
+    /// The server that should lead the shard's log: the owner, or a caretaker while the static
+    /// owner is unavailable. A caretaker handles membership, copies, reads and updates, but rejects
+    /// inserts.
     #[must_use]
     pub fn preferred_leader(self) -> Option<NodeId> {
         self.candidates().first().copied()
     }
 
-    /// Whether `node`, leading the log, owns the shard. Otherwise it is a caretaker.
+    /// Whether `node` would be the owner if it led the log, and not a caretaker.
     #[must_use]
     pub fn may_own(self, node: NodeId) -> bool {
         let named = |owner: &str| self.document.by_name(owner).is_some_and(|(id, _)| id == node);
@@ -172,7 +174,7 @@ impl<'a> ShardRef<'a> {
     }
 }
 
-/// Who is to own `shard`: see [`ShardRef::preferred_owner`].
+/// The server that should own `shard`: see [`ShardRef::preferred_owner`].
 #[must_use]
 pub fn preferred_owner(shard: ShardRef<'_>) -> Option<NodeId> {
     shard.preferred_owner()

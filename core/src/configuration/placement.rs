@@ -1,4 +1,5 @@
-//! Where shards are: names and marks become servers, and copies follow the servers.
+//! Shard placement: resolves names and `<NEW_NODE>` markers to servers, and keeps each shard's
+//! copies in line with them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,14 +9,14 @@ use super::document::Configuration;
 use super::server::ServerStatus;
 use crate::ids::{ConfigVersion, NodeId};
 
-/// The servers by name: resolving the places of thousands of shards must not scan for each.
+/// Server ids by name, so that resolving thousands of shards needs no repeated scans.
 pub(super) type Names = BTreeMap<String, NodeId>;
 
 pub(super) fn names(held: &Configuration) -> Names {
     held.servers.iter().map(|(id, server)| (server.name.clone(), *id)).collect()
 }
 
-/// The server at a place, if there is one now.
+/// The server that a placement entry currently refers to, if any.
 pub(super) fn resolve(place: &Place, names: &Names) -> Option<NodeId> {
     match place {
         Place::Named(name) => names.get(name).copied(),
@@ -24,8 +25,8 @@ pub(super) fn resolve(place: &Place, names: &Names) -> Option<NodeId> {
     }
 }
 
-/// The places that `rules` mean now. The mark stands for all servers that are in and not named:
-/// those that `before` has first and in its order, then by the time they joined.
+/// Expands `rules` to placement entries. The marker stands for all servers that are not named:
+/// first those in `before`, in that order, then the rest by join time.
 pub(super) fn places(held: &Configuration, rules: &[PlaceRule], before: &[Place]) -> Vec<Place> {
     let named = |name: &str| rules.contains(&PlaceRule::Server(name.to_owned()));
     let unnamed = held.servers.iter().filter(|(_, server)| !named(&server.name));
@@ -52,7 +53,8 @@ pub(super) fn places(held: &Configuration, rules: &[PlaceRule], before: &[Place]
     places
 }
 
-/// A server has joined: it takes its predecessor's places, and stands before every mark.
+/// Places a new server: it takes over its predecessor's entries and is inserted before every
+/// `<NEW_NODE>` marker.
 pub(super) fn enter(held: &mut Configuration, node: NodeId, replaces: Option<NodeId>) {
     let name = held.name_of(node);
     change_shards(held, |shard| {
@@ -75,7 +77,7 @@ pub(super) fn enter(held: &mut Configuration, node: NodeId, replaces: Option<Nod
     adapt(held);
 }
 
-/// A server goes on under another name: what names it means it still, and its copies stay.
+/// Renames a server in all placements and settings. Its copies are unaffected.
 pub(super) fn rename(held: &mut Configuration, from: &str, to: &str) {
     let (was, is) = (PlaceRule::Server(from.to_owned()), PlaceRule::Server(to.to_owned()));
     for database in held.databases.values_mut() {
@@ -123,7 +125,7 @@ pub(super) fn rename(held: &mut Configuration, from: &str, to: &str) {
     adapt(held);
 }
 
-/// A newcomer gets a slot: its predecessor's, its own from before, one of a server that is gone, or
+/// Gives a joining server an owner slot: its previous one, its predecessor's, a former server's, or
 /// a new one.
 pub(super) fn take_turn(held: &mut Configuration, node: NodeId, replaces: Option<NodeId>) {
     if held.turns.contains(&node) {
@@ -135,10 +137,13 @@ pub(super) fn take_turn(held: &mut Configuration, node: NodeId, replaces: Option
         Some(slot) => held.turns[slot] = node,
         None => held.turns.push(node),
     }
-    assert!(held.turns.len() <= Configuration::SERVERS_MAX, "a slot a server");
+    assert!(
+        held.turns.len() <= Configuration::SERVERS_MAX,
+        "there must be at most one owner slot per server"
+    );
 }
 
-/// The copies of a server that has gone away cannot serve: the same change says so.
+/// Marks the copies of a server that went away as unavailable, in the same configuration version.
 pub(super) fn gone_away(held: &mut Configuration, node: NodeId) {
     let version = held.version.next();
     change_shards(held, |shard| {
@@ -153,8 +158,8 @@ pub(super) fn gone_away(held: &mut Configuration, node: NodeId) {
     });
 }
 
-/// Brings every shard in line with the servers and its places: a copy for each server that has a
-/// place, none for others, and nobody who has lost its place begins a log.
+/// Brings every shard in line with its placement: exactly the placed servers have a copy, and
+/// unplaced ones may no longer initialize the log.
 pub(super) fn adapt(held: &mut Configuration) {
     let names = names(held);
     let servers: BTreeSet<NodeId> = held.servers.keys().copied().collect();
@@ -194,8 +199,8 @@ fn adapted(
     Some(shard)
 }
 
-/// Replaces the shards for which `change` gives another one. Databases without such a shard are
-/// not touched: versions of the document share them.
+/// Replaces each shard for which `change` returns a new value. Untouched databases stay shared with
+/// the previous version.
 pub(super) fn change_shards(
     held: &mut Configuration,
     mut change: impl FnMut(&Shard) -> Option<Shard>,
@@ -212,7 +217,7 @@ pub(super) fn change_shards(
     }
 }
 
-/// Whether a server is recorded as there.
+/// Whether a server is recorded as online.
 pub(super) fn is_online(held: &Configuration, node: NodeId) -> bool {
     held.servers.get(&node).is_some_and(|server| server.status == ServerStatus::Online)
 }

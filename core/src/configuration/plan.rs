@@ -1,5 +1,6 @@
-//! How a log's membership follows the configuration, one step at a time. The rules exist once, for
-//! the configuration log and for the logs of shards; these differ in who is to take part.
+//! Plans Raft membership changes, one step at a time, so that a log's membership follows the
+//! configuration. The configuration log and shard logs share these rules and differ only in their
+//! desired members.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,50 +12,49 @@ use crate::faults::{self, Fault};
 use crate::ids::NodeId;
 use crate::raft::{Change, Half, Membership, Quorum};
 
-/// What the leader knows of the others while it plans.
+/// The leader's view of the other members during planning.
 pub struct Reach<'a> {
-    /// Whether it has heard from a node of late. True for itself.
+    /// Whether the leader has heard from a node recently. True for the leader itself.
     pub reachable: &'a dyn Fn(NodeId) -> bool,
-    /// Whether a member holds all that is committed. True for itself.
+    /// Whether a member holds all committed entries. True for the leader itself.
     pub caught_up: &'a dyn Fn(NodeId) -> bool,
 }
 
 impl Reach<'_> {
-    /// Whether the log can go on with this one: to answer is not enough, for who is far behind, or whose disk
-    /// hangs, acknowledges nothing.
+    /// Whether the log can rely on this node. Being reachable is not enough: a node that is far
+    /// behind or has a hung disk acknowledges nothing.
     fn is_able(&self, id: NodeId) -> bool {
         (self.reachable)(id) && (self.caught_up)(id)
     }
 
-    /// Whether those can decide that the log can go on with.
+    /// Whether the healthy nodes form a quorum of the voter set.
     fn can_decide(&self, half: &Half) -> bool {
         Quorum::of_half(half).is_met(|id| self.is_able(id))
     }
 }
 
-/// Who is to take part in a log.
+/// The members that a log should have.
 struct Wanted<'a> {
     document: &'a Configuration,
-    /// The masters, and whether each may be made a voter if it is none yet.
+    /// The masters, and whether each may be promoted to voter.
     masters: BTreeMap<NodeId, bool>,
-    /// Who receives the log if it does not vote.
+    /// The nodes that should receive the log, as learners unless they vote.
     admitted: BTreeSet<NodeId>,
-    /// Who has no part any more and yet votes until those who are there have caught up: whoever
-    /// moves house does not burn the old one first.
+    /// Voters that lost their placement but keep voting until their replacements have caught up.
     lingering: BTreeSet<NodeId>,
-    /// Of the masters those for whom that is done: they will have caught up without an operator.
+    /// The masters that lingering voters wait for: those that will catch up without an operator.
     awaited: BTreeSet<NodeId>,
 }
 
-/// The next change of the configuration log's membership, or `None` when it implements the
-/// configuration as far as can be for now.
+/// The next membership change for the configuration log, or `None` if none is needed or possible.
 ///
-/// Voters are the masters, once caught up; learners are all other servers. The tie-breaker stays
-/// where it is while its holder is a reachable voter, and else goes to the reachable voter that
-/// has been a member longest; of one that lags it is taken if the others cannot decide without it.
-/// No change of voters is planned that could not decide with those that are reachable and have
-/// caught up, for it would stop the log half-way; learners are added all the same. None is planned
-/// from an older version of the configuration than the membership implements.
+/// Masters become voters once they have caught up; all other servers are learners. The tie-breaker
+/// stays with a reachable voter, unless that voter lags and the others are no quorum without it.
+/// Otherwise it moves to the longest-serving reachable voter, preferring one that has caught up.
+///
+/// Voters never change to a set without a reachable, caught-up quorum, because the log would stall
+/// in joint consensus; learners are still added. Nothing is planned from a configuration version
+/// older than the one that the membership reflects.
 #[must_use]
 pub fn plan(
     configuration: &Configuration,
@@ -68,22 +68,23 @@ pub fn plan(
     wanted.next(membership, reach)
 }
 
-/// The next change of the membership of a shard's log, by the same rules as [`plan`].
+/// The next membership change for a shard's log, by the same rules as [`plan`].
 ///
-/// A master's copy becomes a voter when it is caught up and `ONLINE`, and **stays one whatever its
-/// status** until its server is removed, made a replica, or taken from the shard's places: what a
-/// copy is worth in a quorum does not depend on whether it is there. All other copies are learners.
-/// When a shard moves, those that have only lost their place vote on until the masters that are
-/// placed and there have caught up, so that no move thins out what is durable. Those do not wait for
-/// an `OFFLINE` copy: it comes to vote only when an operator ends that.
+/// A master's copy becomes a voter when it is caught up and `ONLINE`. It **stays a voter whatever
+/// its status** until its server is removed, demoted or unplaced, so quorums do not shrink when a
+/// server is down. All other copies are learners.
 ///
-/// Where `autoDeploy` is off, a copy is no member at all until it is asked for (`SYNCHRONIZING`),
-/// for to receive the log is to be copied; once it is a member it stays one. Nor does an `OFFLINE`
-/// copy become a member, while one that is stays.
+/// When a shard moves, unplaced voters keep voting until the newly placed online masters have
+/// caught up, so a move never reduces durability. They do not wait for an `OFFLINE` copy, which
+/// needs an operator.
 ///
-/// Nothing is planned before the document knows that the log has a leader
-/// ([`ConfigCommand::Born`](super::ConfigCommand)): until then the membership is the first one, so
-/// that nobody who may still have to begin the log has been taken out of it.
+/// With `autoDeploy` off, a copy becomes a member only when it is requested (`SYNCHRONIZING`),
+/// because receiving the log would deploy it. An `OFFLINE` copy does not become a member either.
+/// Existing members stay in both cases.
+///
+/// Nothing is planned until the configuration records that the log has had a leader
+/// ([`ConfigCommand::Born`](super::ConfigCommand)), so no voter that may still have to initialize
+/// the log is removed from it.
 #[must_use]
 pub fn plan_shard(
     shard: ShardRef<'_>,
@@ -124,15 +125,15 @@ pub fn plan_shard(
 impl Wanted<'_> {
     fn next(&self, membership: &Membership, reach: &Reach<'_>) -> Option<Change> {
         if membership.is_joint() || self.document.version < membership.version {
-            // The log leaves a joint membership by itself, and nothing else may be changed until
-            // then. And what it implements is never taken back by who knows an older version.
+            // Raft leaves joint consensus by itself and allows no other change until then. A leader
+            // with an older configuration must not undo a newer membership.
             return None;
         }
         let voters = self.voters(membership, reach);
         let tie_breaker = self.tie_breaker(membership, &voters, reach);
         let mut half = Half { voters, tie_breaker };
         if half != membership.incoming && !reach.can_decide(&half) {
-            // The voters cannot change yet. Whoever is to vote some day must be able to catch up.
+            // The voters cannot change yet, but add learners so that future voters can catch up.
             half = membership.incoming.clone();
         }
         let learners = self.admitted.difference(&half.voters).copied().collect();
@@ -151,7 +152,8 @@ impl Wanted<'_> {
             if present.contains(id) || (follows && *may_vote) {
                 voters.insert(*id);
             } else if let Some(old) = replaces.filter(|old| present.contains(old)) {
-                // The holder of the name goes when its successor comes: one joint change for both.
+                // A replaced server keeps its vote until its successor can take it, in one joint
+                // change.
                 voters.insert(old);
             }
         }

@@ -7,8 +7,8 @@ use super::moves::preview;
 use super::rejection::Rejection;
 use super::validation::Judged;
 
-/// Everything for which `command` would be refused, as far as it can be told at once: of a database's
-/// rules each shard is looked at, where the command itself stops at the first that is wrong.
+/// Every reason why `command` would be rejected. Unlike applying it, this checks all shards in a
+/// database's rules instead of stopping at the first invalid one.
 #[must_use]
 pub fn problems(document: &Configuration, command: &ConfigCommand) -> Vec<Rejection> {
     let made = match command {

@@ -1,4 +1,4 @@
-//! Why a change of the document is refused.
+//! The reasons for rejecting a configuration change.
 
 use std::net::SocketAddr;
 
@@ -9,21 +9,22 @@ use super::database::CopyStatus;
 use super::user::UserRole;
 use crate::ids::{ClusterId, ConfigVersion, LogId};
 
-/// Why a command was refused. Deterministic: every node refuses alike.
+/// Why a command was rejected. A rejected command changes nothing, and every node that applies it
+/// gets the same result.
 #[derive(Clone, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 pub enum Rejection {
-    /// Another server has the name.
+    /// Another server has this name.
     #[error(
-        "the name '{name}' is taken by the server at {holder}; choose another with --name, \
-         or wait until that server is recorded as away"
+        "the name '{name}' is taken by the server at {holder}; choose another with --name, or \
+         wait until that server is recorded as away"
     )]
     DuplicateName {
         /// The name.
         name: String,
-        /// Where the holder is.
+        /// The address of the server that has the name.
         holder: SocketAddr,
     },
-    /// The name cannot be used.
+    /// The server name is invalid.
     #[error("'{name}' is not a server name: 1 to 64 letters, digits, '-' and '_' are allowed")]
     BadName {
         /// The name.
@@ -32,7 +33,7 @@ pub enum Rejection {
     /// No such server.
     #[error("there is no server '{server}' in the cluster; `quorate status` lists them")]
     UnknownServer {
-        /// As given.
+        /// The name or id that was given.
         server: String,
     },
     /// The change would leave no master.
@@ -41,113 +42,119 @@ pub enum Rejection {
         /// The server.
         name: String,
     },
-    /// No room for another server.
+    /// A cluster-wide limit on servers or merges is reached.
     #[error(
-        "the cluster is full: it has {max} servers, those counted that are away or are to come with \
-         databases; remove one first"
+        "the cluster is full: it has {max} servers, including those that are away or have a \
+         pending import; remove one first"
     )]
     Full {
-        /// The bound.
+        /// The limit.
         max: usize,
     },
     /// Fewer servers than `--expect` have been members at once.
-    #[error("the cluster expects {expected} servers before its first database; {present} are here")]
+    #[error(
+        "the cluster expects {expected} servers before its first database is created (--expect), \
+         but has {present}; start more servers"
+    )]
     ExpectNotMet {
-        /// As configured.
+        /// The number given with `--expect`.
         expected: u32,
-        /// How many there are.
+        /// The current number of servers.
         present: u32,
     },
-    /// The name cannot be used for a database.
+    /// The database name is invalid.
     #[error("'{name}' is not a database name: 1 to 64 letters, digits, '-' and '_' are allowed")]
     BadDatabaseName {
-        /// The name, cut short.
+        /// The name, truncated.
         name: String,
     },
-    /// The name of a database is taken; upper and lower case are not told apart.
+    /// A database of this name exists, ignoring case.
     #[error("the database '{name}' already exists")]
     DatabaseExists {
-        /// Its name.
+        /// The existing database's name.
         name: String,
     },
     /// No such database.
     #[error("there is no database '{name}'")]
     UnknownDatabase {
-        /// Its name.
+        /// The name that was given.
         name: String,
     },
-    /// Clusters with databases do not dissolve.
+    /// A cluster with databases cannot dissolve without importing or archiving them.
     #[error("this cluster holds databases and cannot dissolve")]
     HoldsDatabases,
-    /// A cluster that has offered to absorb another may not dissolve, and one that is to dissolve takes
-    /// nobody in.
-    #[error("this cluster and another are about to become one: ask again when they are")]
+    /// A merge is in progress. A cluster with an open offer cannot dissolve, and one that is about
+    /// to dissolve admits no server.
+    #[error("this cluster is merging with another; retry when the merge has finished")]
     Absorbing,
-    /// A cluster that has ended takes nobody in.
-    #[error("the cluster {into} has ended and takes nobody in")]
+    /// The cluster to dissolve into no longer exists.
+    #[error("cannot merge into cluster {into}: it has been dissolved or abandoned")]
     IntoEnded {
-        /// Which.
+        /// The target cluster.
         into: ClusterId,
     },
-    /// The cluster has ended.
+    /// This cluster has dissolved.
     #[error("this cluster has dissolved into {into}")]
     Dissolved {
         /// The cluster that its servers join.
         into: ClusterId,
     },
-    /// Those that would be left to decide are not there.
+    /// The remaining masters would have no quorum.
     #[error(
-        "without '{name}' the masters that remain cannot decide: {} away; remove or restart them \
-         first", missing.join(", ")
+        "without '{name}' the remaining masters would have no quorum (unavailable: {}); restart \
+         or remove those servers first", missing.join(", ")
     )]
     MastersAway {
-        /// The server that was to go.
+        /// The server to be removed or demoted.
         name: String,
-        /// The masters that are not reached.
+        /// The unavailable masters.
         missing: Vec<String>,
     },
-    /// The database was dropped, and another has its name.
-    #[error("the database '{name}' is not the one that was meant: it was made anew; look again")]
+    /// The database was dropped and another was created under its name.
+    #[error(
+        "the database '{name}' was dropped and recreated in the meantime; nothing was changed; \
+         check it and retry"
+    )]
     OtherDatabase {
         /// The name.
         name: String,
     },
-    /// No room for another database.
-    #[error("the cluster holds {max} databases, its most: drop one first")]
+    /// The database limit is reached.
+    #[error("the cluster has reached its limit of {max} databases; drop one first")]
     TooManyDatabases {
-        /// The bound.
+        /// The limit.
         max: usize,
     },
-    /// No room for so many shards in a database.
-    #[error("'{database}' would have {asked} shards; a database holds at most {max}")]
+    /// The per-database shard limit would be exceeded.
+    #[error("database '{database}' would have {asked} shards, but the limit is {max}")]
     TooManyShards {
         /// The database.
         database: String,
-        /// How many it would have.
+        /// The resulting number of shards.
         asked: usize,
-        /// The bound.
+        /// The limit.
         max: usize,
     },
-    /// No room for so many shards in the cluster.
-    #[error("the cluster would have {asked} shards; it holds at most {max}: drop some first")]
+    /// The cluster-wide shard limit would be exceeded.
+    #[error("the cluster would have {asked} shards, but the limit is {max}; drop some first")]
     TooManyLogs {
-        /// How many it would have.
+        /// The resulting number of shards.
         asked: usize,
-        /// The bound.
+        /// The limit.
         max: usize,
     },
-    /// The document would be too long to travel.
+    /// The encoded configuration or command would be too large to replicate.
     #[error(
-        "the configuration would take {bytes} bytes, at most {max} are allowed: drop databases or \
-         shards, or list fewer servers in them"
+        "the cluster configuration would take {bytes} bytes, but the limit is {max}; drop \
+         databases or shards, or list fewer servers in them"
     )]
     DocumentFull {
-        /// How long it would be.
+        /// The resulting size in bytes.
         bytes: usize,
-        /// The bound.
+        /// The limit.
         max: usize,
     },
-    /// The name cannot be used for a shard.
+    /// The shard name is invalid.
     #[error(
         "'{shard}' is not a shard name for '{database}': 1 to 64 letters, digits, '-' and '_' are \
          allowed, 'internal' and 'index' are not"
@@ -155,15 +162,15 @@ pub enum Rejection {
     BadShardName {
         /// The database.
         database: String,
-        /// The name, cut short.
+        /// The name, truncated.
         shard: String,
     },
-    /// The name of a shard is taken; upper and lower case are not told apart.
+    /// A shard of this name exists, ignoring case.
     #[error("the database '{database}' already has a shard '{shard}'")]
     ShardExists {
         /// The database.
         database: String,
-        /// The shard that has the name.
+        /// The existing shard's name.
         shard: String,
     },
     /// No such shard.
@@ -171,24 +178,27 @@ pub enum Rejection {
     UnknownShard {
         /// The database.
         database: String,
-        /// As given.
+        /// The name that was given.
         shard: String,
     },
-    /// Every database has it.
-    #[error("every database has the shard 'main': drop the database '{database}' instead")]
+    /// The `main` shard cannot be dropped.
+    #[error("the shard 'main' cannot be dropped; drop the database '{database}' instead")]
     MainShard {
         /// The database.
         database: String,
     },
-    /// A list without servers and without the mark.
-    #[error("the shard '{shard}' of '{database}' has no place: list a server, or \"<NEW_NODE>\"")]
+    /// A shard's server list is empty.
+    #[error(
+        "the shard '{shard}' of '{database}' has an empty server list; add a server name or \
+         \"<NEW_NODE>\""
+    )]
     NoPlace {
         /// The database.
         database: String,
         /// The shard.
         shard: String,
     },
-    /// More servers than a cluster may have.
+    /// A shard lists more servers than a cluster can have.
     #[error(
         "the shard '{shard}' of '{database}' lists {asked} servers; a cluster has at most {max}"
     )]
@@ -197,25 +207,25 @@ pub enum Rejection {
         database: String,
         /// The shard.
         shard: String,
-        /// How many it lists.
+        /// The number of entries in the list.
         asked: usize,
-        /// The bound.
+        /// The limit.
         max: usize,
     },
-    /// Nobody of those listed is in the cluster.
+    /// None of a shard's listed servers is in the cluster.
     #[error(
-        "the shard '{shard}' of '{database}' is placed on {} only, not in the cluster: start one \
-         of them first, or list another", servers.join(", ")
+        "the shard '{shard}' of '{database}' lists only servers that are not in the cluster ({}); \
+         start one of them first, or list another", servers.join(", ")
     )]
     NoneThere {
         /// The database.
         database: String,
         /// The shard.
         shard: String,
-        /// Those listed.
+        /// The listed servers.
         servers: Vec<String>,
     },
-    /// Only replicas have a place.
+    /// A shard is placed only on replicas.
     #[error(
         "the shard '{shard}' of '{database}' has no master among its servers: list one, or make one \
          of them a master"
@@ -226,7 +236,7 @@ pub enum Rejection {
         /// The shard.
         shard: String,
     },
-    /// A shard is founded by masters that are there.
+    /// A new shard needs an online master as its initial voter.
     #[error(
         "no master of the shard '{shard}' of '{database}' is online: start {} first",
         away.join(" or ")
@@ -239,8 +249,11 @@ pub enum Rejection {
         /// The masters that are away.
         away: Vec<String>,
     },
-    /// The owner has no place.
-    #[error("'{owner}' owns the shard '{shard}' of '{database}' but has no place in it: list it")]
+    /// The static owner is not in the shard's server list.
+    #[error(
+        "the owner '{owner}' of the shard '{shard}' of '{database}' is not in its server list; \
+         add it"
+    )]
     OwnerNotListed {
         /// The database.
         database: String,
@@ -249,7 +262,7 @@ pub enum Rejection {
         /// The owner.
         owner: String,
     },
-    /// Replicas own nothing.
+    /// A replica cannot own a shard.
     #[error(
         "'{owner}' cannot own the shard '{shard}' of '{database}': it is a replica; name a master"
     )]
@@ -263,8 +276,8 @@ pub enum Rejection {
     },
     /// A quorum that could never be met.
     #[error(
-        "{key} {asked} of the shard '{shard}' of '{database}' can never be met: it has places for \
-         {most} masters"
+        "{key} {asked} of the shard '{shard}' of '{database}' can never be met: the shard is \
+         placed on at most {most} masters"
     )]
     QuorumTooLarge {
         /// The database.
@@ -273,15 +286,15 @@ pub enum Rejection {
         shard: String,
         /// `writeQuorum` or `readQuorum`.
         key: String,
-        /// The number asked for.
+        /// The requested quorum.
         asked: u32,
-        /// How many masters it could have.
+        /// The largest number of masters that the shard could have.
         most: usize,
     },
-    /// No other master is known to hold whole what a server has a copy of.
+    /// No other master is known to hold a complete copy of a shard on this server.
     #[error(
-        "'{server}' may hold the last whole copy of the shard '{shard}' of '{database}' on a master: \
-         bring another online first, or drop the shard"
+        "'{server}' may be the last master with a complete copy of the shard '{shard}' of \
+         '{database}'; bring another copy online first, or drop the shard"
     )]
     LastCopy {
         /// The server.
@@ -291,14 +304,14 @@ pub enum Rejection {
         /// The shard.
         shard: String,
     },
-    /// No shard has the log: it was dropped.
-    #[error("no shard has the log {}: it was dropped", log.0)]
+    /// The log belongs to no shard.
+    #[error("log {} belongs to no shard; its shard was dropped", log.0)]
     UnknownLog {
         /// The log.
         log: LogId,
     },
-    /// The server has no copy.
-    #[error("'{server}' has no place in the shard '{shard}' of '{database}'")]
+    /// The shard is not placed on this server.
+    #[error("'{server}' has no copy of the shard '{shard}' of '{database}'")]
     NoCopy {
         /// The server.
         server: String,
@@ -307,7 +320,7 @@ pub enum Rejection {
         /// The shard.
         shard: String,
     },
-    /// A copy cannot go from one status to the other.
+    /// The change of copy status is not allowed.
     #[error("the copy of '{shard}' of '{database}' on '{server}' is {from} and cannot become {to}")]
     CopyChange {
         /// The server.
@@ -316,21 +329,21 @@ pub enum Rejection {
         database: String,
         /// The shard.
         shard: String,
-        /// What it is.
+        /// The current status.
         from: CopyStatus,
-        /// What was asked.
+        /// The requested status.
         to: CopyStatus,
     },
-    /// A server that is away serves nothing.
-    #[error("'{server}' is away: its copies cannot serve")]
+    /// A copy on a server that is away cannot become active.
+    #[error("'{server}' is away, so its copies cannot serve requests")]
     ServerAway {
         /// The server.
         server: String,
     },
-    /// Something about the shard's copies changed since the command was thought of.
+    /// The shard's copies changed after the request was made.
     #[error(
-        "the copies of '{shard}' of '{database}' changed in version {revised}, after {asked}: look \
-         again"
+        "the copies of the shard '{shard}' of '{database}' changed in configuration version \
+         {revised}, but the request is based on version {asked}; retry"
     )]
     Overtaken {
         /// The database.
@@ -339,71 +352,72 @@ pub enum Rejection {
         shard: String,
         /// The version that changed them.
         revised: ConfigVersion,
-        /// The version that the command was thought of by.
+        /// The version that the request is based on.
         asked: ConfigVersion,
     },
-    /// A shard that is to go and to stay.
-    #[error("the shard '{shard}' of '{database}' is to be dropped, but its new rules name it")]
+    /// A shard is both dropped and named in the new rules.
+    #[error(
+        "the shard '{shard}' of '{database}' cannot be dropped because the new rules still name it"
+    )]
     DroppedAndNamed {
         /// The database.
         database: String,
         /// The shard.
         shard: String,
     },
-    /// Databases of these names are in both clusters.
+    /// Both clusters have databases of these names.
     #[error(
         "database names are in use or reserved in both clusters: {}; one side must archive or drop \
          its database of each name",
         names.join(", ")
     )]
     NamesTaken {
-        /// Which, at most [`Rejection::NAMES_MAX`] of them.
+        /// The names, at most [`Rejection::NAMES_MAX`].
         names: Vec<String>,
     },
-    /// The name is kept for a server that is to bring a database.
+    /// The database name is reserved for an import.
     #[error(
-        "the name '{name}' is kept for the server '{server}', which is to bring a database of that \
-         name from its own cluster {cluster}: start that server, or give the name up with \
-         `quorate db drop {name}`"
+        "the database name '{name}' is reserved for an import by server '{server}' from cluster \
+         {cluster}; start that server, or release the name with `quorate db drop {name}`"
     )]
     NameReserved {
         /// The name.
         name: String,
-        /// What the server is called in its own cluster.
+        /// The importing server's name.
         server: String,
-        /// Its cluster.
+        /// The source cluster.
         cluster: ClusterId,
     },
-    /// A holder of that name is awaited already.
+    /// Another importing server has the same name.
     #[error(
-        "another server named '{name}' is to come from its own cluster {cluster} with databases: start \
-         this one with another --name, or that one first, or give up what it brings with \
+        "another server named '{name}' has a pending import from cluster {cluster}; restart this \
+         server with another --name, start the other one first, or release its databases with \
          `quorate db drop`"
     )]
     ServerNameReserved {
         /// The server's name.
         name: String,
-        /// Its cluster.
+        /// The other server's cluster.
         cluster: ClusterId,
     },
-    /// A cluster that waits for databases does not itself go to another one.
+    /// A cluster with a pending import cannot merge into another.
     #[error(
-        "this cluster waits for '{server}', which is to bring databases from its own cluster \
-         {cluster}, and cannot become part of another one before: start that server, or give up what \
-         it brings with `quorate db drop`"
+        "this cluster cannot merge into another while it waits for '{server}' to import databases \
+         from cluster {cluster}; start that server, or release its databases with `quorate db \
+         drop`"
     )]
     AwaitsOther {
-        /// What the server is called there.
+        /// The importing server's name.
         server: String,
-        /// Its cluster.
+        /// The source cluster.
         cluster: ClusterId,
     },
-    /// What should be brought cannot be read, or does not fit on its disk a second time.
+    /// A shard to be imported is unusable, or there is no disk space for a second copy.
     #[error(
-        "the only copy of the shard '{shard}' of '{database}' cannot be used, or does not fit on the \
-         disk a second time, so that this cluster's databases are not brought to the other one: see \
-         why in `quorate status` and in the log; make room, or restore that database from a backup, or \
-         drop it"
+        "cannot import this cluster's databases into the other cluster: the only copy of the \
+         shard '{shard}' of '{database}' is unusable, or there is no disk space to duplicate it. \
+         See `quorate status` and the log, then free disk space, restore the database from a \
+         backup, or drop it"
     )]
     CopyUnusable {
         /// The database.
@@ -411,93 +425,99 @@ pub enum Rejection {
         /// The shard.
         shard: String,
     },
-    /// This cluster keeps nothing for the server.
+    /// This cluster has no reservation for the joining server's databases.
     #[error(
-        "this cluster does not wait for the databases of the cluster {cluster} (any more): to join \
-         without them start with --new-identity; their files stay under backup/clusters"
+        "this cluster has no import reservation for the databases of cluster {cluster}; to join \
+         without them, restart with --new-identity (their files stay under backup/clusters)"
     )]
     NotReserved {
         /// The cluster that has dissolved.
         cluster: ClusterId,
     },
-    /// The other cluster has been taken in before, or was given up.
+    /// The source cluster was already absorbed or abandoned.
     #[error(
-        "the cluster {cluster} was taken in, or given up, before: it can bring nothing any more"
+        "cluster {cluster} was already merged into this one or abandoned by a recovery, so its \
+         databases cannot be imported"
     )]
     BroughtBefore {
-        /// Which.
+        /// The source cluster.
         cluster: ClusterId,
     },
-    /// A question that was overtaken by a later one.
-    #[error("a later question of the same server has been answered")]
+    /// A newer request from the same cluster has been applied.
+    #[error("the import request was superseded by a newer one from the same server")]
     OldAttempt,
-    /// Only a cluster of one server that holds everything brings its databases.
+    /// Only a single-server cluster with a copy of every shard can import its databases.
     #[error(
-        "only a cluster of one server that holds every shard, and alone votes in it, brings its \
-         databases: remove the other servers, or wait until they are out"
+        "only a single-server cluster that holds every shard and is its only voter can import its \
+         databases; remove the other servers, or wait until their removal completes"
     )]
     NotAlone,
-    /// The databases have changed since they were asked for.
-    #[error("the databases of this cluster are not those that were agreed on")]
+    /// The databases changed after they were reserved.
+    #[error("this cluster's databases no longer match the import reservation")]
     BringsOther,
-    /// The name cannot be used.
+    /// The user or token name is invalid.
     #[error(
-        "'{name}' is not a name of a user or of a token: 1 to 64 letters, digits, '-', '_', '.' and \
-         '@' are allowed, the first a letter or a digit"
+        "'{name}' is not a valid user or token name: use 1 to 64 letters, digits, '-', '_', '.' \
+         and '@', starting with a letter or a digit"
     )]
     BadUserName {
-        /// The name, cut short.
+        /// The name, truncated.
         name: String,
     },
-    /// The user is there already.
+    /// The user already exists.
     #[error(
-        "there is a user '{name}' already; `quorate user role`, `password` and `token` change one"
+        "the user '{name}' already exists; change it with `quorate user role`, `password` or \
+         `token`"
     )]
     UserExists {
-        /// Its name.
+        /// The user name.
         name: String,
     },
     /// No such user.
     #[error("there is no user '{name}'; `quorate user list` lists them")]
     UnknownUser {
-        /// As given, cut short.
+        /// The name that was given, truncated.
         name: String,
     },
-    /// Nobody could change users over the network.
+    /// The first user must be an admin, or users could not be managed over the network.
     #[error(
-        "'{name}' would be the first user and a {role}: the first user is an admin; add one with \
-         `quorate user add NAME --role admin`"
+        "cannot add '{name}' as a {role}: the first user must be an admin; add one with `quorate \
+         user add NAME --role admin`"
     )]
     FirstUser {
         /// The name.
         name: String,
-        /// What it was to be.
+        /// The requested role.
         role: UserRole,
     },
-    /// Nobody could change users over the network any more.
+    /// The change would leave users without an admin.
     #[error(
-        "'{name}' is the last admin: make another user one first, with `quorate user role NAME admin`"
+        "'{name}' is the last admin; first promote another user with `quorate user role NAME \
+         admin`"
     )]
     LastAdmin {
         /// The user.
         name: String,
     },
-    /// No room for another user.
-    #[error("the cluster has {max} users, its most: drop one first")]
+    /// The user limit is reached.
+    #[error("the cluster has reached its limit of {max} users; drop one first")]
     TooManyUsers {
-        /// The bound.
+        /// The limit.
         max: usize,
     },
-    /// It is not what a node makes of a password.
-    #[error("the password of '{name}' was not hashed as a node does it: give it to a node")]
+    /// The password hash is not a valid Argon2id PHC string.
+    #[error(
+        "the password hash of '{name}' is not a valid Argon2id hash; set the password through a \
+         node, which hashes it"
+    )]
     BadPasswordHash {
         /// The user.
         name: String,
     },
     /// The user has a token of that name.
     #[error(
-        "the user '{user}' has a token '{token}' already: choose another name with --name, or drop it \
-         first"
+        "the user '{user}' already has a token '{token}'; choose another name with --name, or \
+         drop that token first"
     )]
     TokenExists {
         /// The user.
@@ -510,24 +530,29 @@ pub enum Rejection {
     UnknownToken {
         /// The user.
         user: String,
-        /// As given, cut short.
+        /// The name that was given, truncated.
         token: String,
     },
-    /// No room for another token.
-    #[error("the user '{user}' has {max} tokens, its most: drop one first")]
+    /// The user's token limit is reached.
+    #[error("the user '{user}' has reached the limit of {max} tokens; drop one first")]
     TooManyTokens {
         /// The user.
         user: String,
-        /// The bound.
+        /// The limit.
         max: usize,
     },
-    /// The cluster is founded already, or not yet.
-    #[error("the command does not fit the age of the cluster")]
-    NotFounding,
-    /// A cluster that goes on has ended, by what another one has on record.
+    /// A bootstrap command was applied to an existing cluster, or another command before the
+    /// bootstrap. Also returned if a cluster requests a reservation from itself.
     #[error(
-        "one of the two clusters has on record that the other one has ended, which goes on with its \
-         databases: probably an old copy of a server's data directory has ended in its name"
+        "the command is invalid in this state: the cluster is either already bootstrapped or not \
+         bootstrapped yet"
+    )]
+    NotFounding,
+    /// A running cluster is recorded as dissolved by another cluster.
+    #[error(
+        "one of the two clusters has recorded the other as dissolved, but that cluster is still \
+         running with its databases; probably an old copy of a server's data directory dissolved \
+         under its cluster id"
     )]
     EndedOnRecord,
     /// A node on another host asked to join a cluster that has users and the default password.
@@ -539,15 +564,15 @@ pub enum Rejection {
 }
 
 impl Rejection {
-    /// How many names are listed in one.
+    /// The maximum number of names listed in one rejection.
     pub const NAMES_MAX: usize = 16;
 }
 
-/// Whether `name` can be a server's name.
+/// Validates a server name.
 ///
 /// # Errors
-/// [`Rejection::BadName`] if not 1 to 64 ASCII letters, digits, `-` and `_`. No dots: OrientDB
-/// users know that a dot in a node name breaks things in one path and not in another.
+/// [`Rejection::BadName`] unless the name is 1 to 64 ASCII letters, digits, `-` and `_`. Dots are
+/// excluded because OrientDB handles them inconsistently in node names.
 pub fn check_server_name(name: &str) -> Result<(), Rejection> {
     let fits = (1..=64).contains(&name.len())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_');

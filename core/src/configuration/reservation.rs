@@ -7,40 +7,39 @@ use serde::{Deserialize, Serialize};
 use super::rules::DatabaseRules;
 use crate::ids::{DatabaseId, LogId, NodeId};
 
-/// Orders the questions of one cluster: the term of its coordinator, then a number that rises while that
-/// one runs.
+/// Orders the reservation requests of one cluster: the coordinator's term, then its request id.
 pub type Attempt = (u64, u64);
 
-/// A database that is brought.
+/// A database to be imported.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Brought {
-    /// Its name, there and here.
+    /// The name, which is the same in both clusters.
     pub name: String,
-    /// Its id there.
+    /// The id in the source cluster.
     pub was: DatabaseId,
-    /// The id that it gets here.
+    /// The new id in the target cluster.
     pub id: DatabaseId,
-    /// What holds in it, and its shards.
+    /// The settings and shard rules.
     pub rules: DatabaseRules,
-    /// The log of each shard there.
+    /// The log of each shard in the source cluster.
     pub logs: BTreeMap<String, LogId>,
 }
 
-/// What a cluster of one server is to bring, and who brings it.
+/// The database names and capacity that a cluster reserves for an importing server.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Bringing {
-    /// The one server.
+    /// The importer's id in the source cluster.
     pub holder: NodeId,
-    /// Its name.
+    /// The existing database's name.
     pub name: String,
-    /// Which of its questions this is.
+    /// The request that made this reservation.
     pub attempt: Attempt,
-    /// All its databases, by name; an operator may have given up some since.
+    /// The databases, sorted by name, without any that an operator has dropped since.
     pub databases: Vec<Brought>,
 }
 
 impl Bringing {
-    /// Whether it is to bring a database of that name; upper and lower case are not told apart.
+    /// Whether a database of this name is reserved, ignoring case.
     #[must_use]
     pub fn has(&self, name: &str) -> bool {
         self.databases.iter().any(|database| database.name.eq_ignore_ascii_case(name))

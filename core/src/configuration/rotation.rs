@@ -1,11 +1,12 @@
-//! Whose turn it is: a fair, stable order of servers for each of many logs.
+//! A fair, stable preference order of servers for each log.
 //!
-//! Logs take the servers in turns, as `log mod n` would have it, but a server more moves only what
-//! the new one takes over: of every n logs of each other server one. So the first in the order are
-//! evenly spread (within 2 for up to 5 servers and any run of consecutive logs), and whoever is
-//! skipped is replaced evenly by the others, since within its share the turns go on.
+//! Like `log mod n`, it spreads logs evenly over the servers. Unlike it, adding a server moves only
+//! the logs that the new server takes over: one in every n from each other server. With up to 5
+//! servers, the numbers of logs for which each server is first differ by at most 2 over any
+//! consecutive range. The logs of a skipped server are spread evenly too, because the rotation
+//! continues within its share.
 
-/// The order of `count` slots for the log with that number: a permutation of `0..count`.
+/// The preference order of `count` slots for log `number`: a permutation of `0..count`.
 pub(super) fn order(number: u64, count: usize) -> Vec<usize> {
     let mut left: Vec<usize> = (0..count).collect();
     let mut order = Vec::with_capacity(count);
@@ -18,12 +19,12 @@ pub(super) fn order(number: u64, count: usize) -> Vec<usize> {
     order
 }
 
-/// The slot whose turn it is at `number`, and how many turns that slot had before.
+/// The first slot for `number`, and how many smaller numbers have the same first slot.
 fn turn(number: u64, count: usize) -> (usize, u64) {
     let (mut slot, mut rank) = (0, number);
     for (newest, size) in (1..count).zip(2u64..) {
-        // The newest slot takes one of every `size` turns of each slot before it; which one differs
-        // from slot to slot, so that it does not take neighbouring ones.
+        // The newest slot takes one in every `size` turns of each earlier slot. The offset differs
+        // per slot, so that it does not take consecutive numbers.
         let taken = (slot as u64 + 1) % size;
         let (round, place) = (rank / size, rank % size);
         if place == taken {
@@ -40,7 +41,7 @@ fn turn(number: u64, count: usize) -> (usize, u64) {
 mod tests {
     use super::*;
 
-    /// How many logs of the first `logs` each slot is first for, when some are skipped.
+    /// For each slot, how many of the first `logs` logs prefer it when `skipped` slots are ignored.
     fn shares(logs: u64, count: usize, skipped: &[usize]) -> Vec<usize> {
         let mut shares = vec![0; count];
         for log in 0..logs {
@@ -69,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn turns_are_even_over_any_first_logs_and_so_are_those_of_one_that_is_skipped() {
+    fn logs_are_spread_evenly_even_when_a_slot_is_skipped() {
         for (count, apart, apart_skipped) in [(2, 1, 0), (3, 1, 2), (4, 2, 3), (5, 2, 3), (7, 3, 4)]
         {
             for logs in 1..400 {
@@ -82,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_more_takes_turns_from_the_others_and_moves_nothing_between_them() {
+    fn adding_a_slot_moves_logs_only_to_the_new_slot() {
         for count in 1..12 {
             let mut moved = 0;
             for log in 0..1000 {

@@ -1,4 +1,5 @@
-//! What an operator says of a database, checked, and what the document makes of it.
+//! The rules that an operator gives for a database, their validation, and how shards are built from
+//! them.
 
 use std::collections::BTreeMap;
 
@@ -6,36 +7,36 @@ use serde::{Deserialize, Serialize};
 
 use super::database::{Database, Place, PlaceRule, QuorumRule, Settings, Shard};
 
-/// What an operator says of a database: the content of its JSON.
+/// The rules for a database: the content of its JSON configuration.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DatabaseRules {
-    /// What holds for all shards: the top level, with `*` over it.
+    /// The settings for all shards: the top-level values, overridden by those of `*`.
     pub settings: Settings,
-    /// The shards that the JSON names, but for `*`, `internal` and `index`.
+    /// The shards that the JSON names, except `*`, `internal` and `index`.
     pub shards: BTreeMap<String, ShardRules>,
 }
 
-/// What an operator says of one shard; `None`: as for all shards.
+/// The rules for one shard. `None` inherits the database's setting.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ShardRules {
-    /// Who holds a copy, in order. Servers and owner belong together: a shard that names servers
-    /// does not get its owner from `*`.
+    /// The servers that hold a copy, in order. A shard with its own list does not inherit the owner
+    /// of `*`.
     pub places: Option<Vec<PlaceRule>>,
     /// The static owner.
     pub owner: Option<String>,
-    /// Overrides the database's.
+    /// Overrides the database's write quorum.
     pub write_quorum: Option<QuorumRule>,
-    /// Overrides the database's.
+    /// Overrides the database's read quorum.
     pub read_quorum: Option<QuorumRule>,
-    /// Overrides the database's.
+    /// Overrides the database's `readYourWrites`.
     pub read_your_writes: Option<bool>,
 }
 
 impl DatabaseRules {
-    /// What an operator would have to say to get `database` as it is: configured by it, nothing moves.
+    /// The rules that reproduce `database`, so that applying them moves nothing.
     ///
-    /// Servers that came by the mark are left to it. A shard that is where `*` says, under the same
-    /// owner, says nothing of its own about that.
+    /// Servers added through `<NEW_NODE>` are not listed. A shard with the same placement and owner
+    /// as `*` inherits both.
     #[must_use]
     pub fn of(database: &Database) -> Self {
         let settings = &database.settings;

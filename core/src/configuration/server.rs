@@ -6,65 +6,66 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{ConfigVersion, NodeId, Start};
 
-/// What a server does.
+/// A server's role.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Votes, may coordinate and own.
+    /// Votes, and can be the coordinator or a shard's owner.
     Master,
-    /// Receives everything, counts in no quorum, owns nothing.
+    /// Replicates data, but never votes or owns a shard.
     Replica,
 }
 
-/// Whether a server is awaited when it is gone.
+/// Whether a server stays in the cluster while it is down.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Registration {
-    /// Kept in the configuration as `AWAY`, still counted, awaited.
+    /// The server stays as `AWAY` and still counts toward quorums.
     Static,
-    /// Removed from the configuration when unreachable; the quorum shrinks.
+    /// The server is removed when it is unreachable, and quorums shrink.
     Dynamic,
 }
 
-/// Whether a server is believed to be there.
+/// Whether a server is recorded as running.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum ServerStatus {
     /// In contact with the coordinator.
     Online,
-    /// Unreachable or stopped, and awaited.
+    /// Unreachable or stopped, but expected to return.
     Away,
 }
 
-/// Where a server is reached.
+/// The network addresses of a server.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Addresses {
-    /// By other nodes (default port 2434).
+    /// The address for other nodes (default port 2434).
     pub node: SocketAddr,
-    /// By clients (default port 2424), once it listens for them.
+    /// The address for native clients (default port 2424), if the server listens for them.
     pub client: Option<SocketAddr>,
-    /// By HTTP (default port 2480), unless switched off.
+    /// The HTTP address (default port 2480), unless HTTP is disabled.
     pub http: Option<SocketAddr>,
 }
 
 /// A node's entry in the configuration.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Server {
-    /// Unique in the cluster.
+    /// The name, unique in the cluster.
     pub name: String,
-    /// Master or replica.
+    /// Makes a server a master or a replica.
     pub role: Role,
-    /// Static or dynamic.
+    /// Registers a server as static or dynamic.
     pub registration: Registration,
-    /// There or awaited.
+    /// Online or away.
     pub status: ServerStatus,
-    /// Where it is.
+    /// The first server's addresses.
     pub addresses: Addresses,
-    /// The configuration version that it joined with: the smaller, the longer a member.
+    /// The configuration version in which the server joined.
     pub joined: ConfigVersion,
-    /// Its last start that the cluster knows of. Whoever learns the configuration knows it too, so
-    /// that a server which has never met this one finds out an old copy of its directory.
+    /// The last incarnation known to the cluster. It lets a peer that has never met this server
+    /// detect an outdated copy of its data directory.
     pub start: Option<Start>,
-    /// The server whose name it took over, until the membership of the log has followed.
+    /// The server whose name this one took over. Its vote moves to this server in one membership
+    /// change.
     pub replaces: Option<NodeId>,
 }

@@ -1,4 +1,4 @@
-//! Servers come, change and go.
+//! Applies the commands that add, change and remove servers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::ids::{ClusterId, ConfigVersion, NodeId, Start};
 
-/// A server joins, or one that is in already says where it is and what it is called.
+/// Adds a server, or updates the name, addresses and status of an existing one.
 pub(super) fn join(
     held: &mut Configuration,
     node: NodeId,
@@ -28,11 +28,12 @@ pub(super) fn join(
         Some((_, ServerStatus::Online, at)) => {
             return Err(Rejection::DuplicateName { name: name.to_owned(), holder: at });
         }
-        // A server that is in does not take another's name by renaming itself.
+        // An existing server cannot take another's name by renaming itself.
         Some((_, ServerStatus::Away, at)) if held.servers.contains_key(&node) => {
             return Err(Rejection::DuplicateName { name: name.to_owned(), holder: at });
         }
-        // A wiped disk returns under its old name: old out, new in, as one change.
+        // A wiped server returns under its old name with a new id, and replaces the old entry
+        // atomically.
         Some((id, ServerStatus::Away, _)) => Some(id),
         None => None,
     };
@@ -43,13 +44,13 @@ pub(super) fn join(
     if let Some((other, Some(_))) = from
         && !held.absorbed.contains_key(&other)
     {
-        // It has come to another cluster than the one that keeps its names for it.
+        // The importer reached a cluster other than the one that holds its reservation.
         return Err(Rejection::NotReserved { cluster: other });
     }
     let done = match from {
         Some((other, brings)) => {
             if brings.is_none() {
-                // It has dissolved without databases: there is nothing to wait for.
+                // The source dissolved without databases, so its reservation is obsolete.
                 held.bringing.remove(&other);
             }
             absorbed(held, other)?
@@ -57,7 +58,7 @@ pub(super) fn join(
         None => Applied::Unchanged,
     };
     if let Some(known) = held.servers.get_mut(&node) {
-        // It is in: only what may have changed since. A rename is a change like any other.
+        // The server is already a member, so update only what may have changed.
         let before = known.name.clone();
         let renamed = change(&mut known.name, name.to_owned());
         let moved = change(&mut known.addresses, addresses);
@@ -87,7 +88,8 @@ pub(super) fn join(
     Ok(Applied::Changed)
 }
 
-/// A server is back, perhaps at another address, or gone and its copies with it.
+/// Records a server's status and addresses. The copies of a server that goes away become
+/// unavailable.
 pub(super) fn set_status(
     held: &mut Configuration,
     node: NodeId,
@@ -117,12 +119,12 @@ fn note_start(server: &mut Server, start: Option<Start>) -> Applied {
     change(&mut server.start, newer)
 }
 
-/// Starts only ever rise: an older one is what an old copy of a directory would say.
+/// The recorded incarnation only increases: a lower one comes from an outdated data directory.
 fn newer(held: Option<Start>, told: Option<Start>) -> Option<Start> {
     told.filter(|told| held.is_none_or(|held| told.number > held.number)).or(held)
 }
 
-/// What an operator wants of a server, whose name they may have given.
+/// Applies an operator's change, after checking that the server still has the given name.
 pub(super) fn operate(
     held: &mut Configuration,
     node: NodeId,
@@ -143,8 +145,7 @@ pub(super) fn operate(
     }
 }
 
-/// Makes a server a master or a replica, in every database too: an operator's word for it weighs
-/// more than the files that the databases were made by.
+/// Sets a server's role. A promotion also overrides replica roles in the databases' settings.
 pub(super) fn set_role(
     held: &mut Configuration,
     node: NodeId,
@@ -184,17 +185,19 @@ fn keep_a_master(held: &Configuration, node: NodeId) -> Result<(), Rejection> {
 }
 
 impl Configuration {
-    /// Whether a dynamic server that is gone, or goes, may be taken out: nothing would go with it that
-    /// nobody else holds, and somebody is left to decide.
+    /// Whether a dynamic server may be removed automatically: another master remains, and each of
+    /// its shards has a complete copy elsewhere.
     #[must_use]
     pub fn may_go(&self, node: NodeId) -> bool {
         keep_a_master(self, node).is_ok() && keep_what_only_it_has(self, node).is_ok()
     }
 
-    /// Why an operator's command is not to be proposed, though the document would take it: a server that is
-    /// here is not taken out while nobody else is known to hold the content of one of its shards, nor is the only
-    /// copy put out of use. A copy that is new, or whose server has just been away, may hold all there is and not
-    /// be called so yet. Whatever `apply` refuses has to be the same in all releases.
+    /// Rejects an operator command that would remove the only server known to hold a shard's data,
+    /// or take its only online copy offline. A copy that is new or was just away may hold all data
+    /// without being recorded as complete yet.
+    ///
+    /// This check runs before proposing and is not part of `apply`, whose rejections must be
+    /// identical in all releases.
     ///
     /// # Errors
     /// [`Rejection::LastCopy`].
@@ -215,8 +218,8 @@ impl Configuration {
     }
 }
 
-/// A server that is gone, or leaves in good order, is not taken out while it may hold what nobody else
-/// does: once out, it could only come back as a new one, with nothing. It is awaited instead.
+/// Rejects automatically removing a server that may hold the only complete copy of a shard. Once
+/// removed, it could return only as a new server without data, so it is recorded as away instead.
 fn keep_what_only_it_has(held: &Configuration, node: NodeId) -> Result<(), Rejection> {
     for shard in held.shards().filter(|shard| shard.shard.copies.contains_key(&node)) {
         let mut others = shard.shard.copies.iter().filter(|(id, _)| **id != node);
@@ -227,7 +230,7 @@ fn keep_what_only_it_has(held: &Configuration, node: NodeId) -> Result<(), Rejec
     Ok(())
 }
 
-/// No operator takes the last whole copy of a shard from its masters.
+/// Rejects a change that would leave a shard without a master that has a complete copy.
 fn keep_copies(held: &Configuration, node: NodeId) -> Result<(), Rejection> {
     for shard in held.shards() {
         if bringing::is_awaited(shard.shard, node) {
@@ -253,7 +256,7 @@ fn last_copy(shard: ShardRef<'_>, node: NodeId) -> Rejection {
     }
 }
 
-/// No server becomes a replica whose vote a quorum that is given as a number needs.
+/// Rejects demoting a master that a fixed write or read quorum needs.
 fn keep_quorums(held: &Configuration, node: NodeId) -> Result<(), Rejection> {
     for shard in held.shards().filter(|s| s.masters().any(|(id, _)| id == node)) {
         validation::check_quorums(shard, 1)?;
@@ -261,7 +264,7 @@ fn keep_quorums(held: &Configuration, node: NodeId) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// A server is taken out.
+/// Removes a server from the cluster.
 pub(super) fn remove(
     held: &mut Configuration,
     node: NodeId,
@@ -287,7 +290,7 @@ pub(super) fn remove(
     Ok(Applied::Changed)
 }
 
-/// A server is in no more; which of its starts was the last stays known.
+/// Deletes a server's entry and remembers its last incarnation.
 fn take_out(held: &mut Configuration, node: NodeId) -> Option<Server> {
     let server = held.servers.remove(&node)?;
     if let Some(start) = server.start {

@@ -1,22 +1,22 @@
-//! Who may use the cluster over HTTP: users, their roles, and the hashes of what they prove it with.
+//! HTTP users, their roles and their credential hashes.
 //!
-//! The document holds hashes only, and they never print. What they are hashes of is the adapter's
-//! business; here they are compared for nothing.
+//! The configuration stores only hashes, and their `Debug` output is redacted. Hashing and
+//! verification are the adapter's job.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// What a user may do; each role may do what the ones before it may.
+/// A user's permissions. Each role includes those before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum UserRole {
-    /// Sees the cluster and reads databases.
+    /// May view the cluster and read databases.
     Reader,
-    /// Writes to databases.
+    /// May also write to databases.
     Writer,
-    /// Everything else.
+    /// May do everything.
     Admin,
 }
 
@@ -30,14 +30,14 @@ impl fmt::Display for UserRole {
     }
 }
 
-/// A password, hashed by Argon2id, as a PHC string. It does not print.
+/// An Argon2id password hash as a PHC string. Its `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PasswordHash(pub String);
 
 impl PasswordHash {
-    /// The longest hash, in bytes.
+    /// The maximum length in bytes.
     pub const BYTES_MAX: usize = 256;
-    /// How it begins: any other function is too quick for what people think of as passwords.
+    /// Only Argon2id is accepted: faster hashes do not protect weak passwords.
     const PREFIX: &'static str = "$argon2id$";
 
     pub(super) fn is_well_formed(&self) -> bool {
@@ -54,8 +54,8 @@ impl fmt::Debug for PasswordHash {
     }
 }
 
-/// The BLAKE3 hash of a token. A token is 256 random bits: nobody finds it by trying, so that a
-/// slow hash would protect nothing. It does not print.
+/// The BLAKE3 hash of a token. A token is 256 random bits and cannot be guessed, so it needs no
+/// slow hash. Its `Debug` output is redacted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TokenHash(pub [u8; 32]);
 
@@ -65,60 +65,60 @@ impl fmt::Debug for TokenHash {
     }
 }
 
-/// A token of a user, as far as it is written down. Whether it has expired is for those to say who
-/// have a wall clock.
+/// The stored form of a user's token. The adapter checks expiry, because the core has no wall
+/// clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AccessToken {
-    /// What is kept of it.
+    /// The hash of the token.
     pub hash: TokenHash,
-    /// When it was made, in seconds since 1970, by the clock of the node that made it.
+    /// The creation time in Unix seconds, by the clock of the node that created it.
     pub made: u64,
-    /// From when on it is worth nothing, in seconds since 1970.
+    /// The expiry time in Unix seconds, if any.
     pub expires: Option<u64>,
 }
 
-/// A user.
+/// An HTTP user.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct User {
-    /// What it may do.
+    /// The user's permissions.
     pub role: UserRole,
-    /// Without one it has tokens only.
+    /// `None` if the user authenticates only with tokens.
     pub password: Option<PasswordHash>,
-    /// By name; at most [`User::TOKENS_MAX`].
+    /// The tokens by name; at most [`User::TOKENS_MAX`].
     pub tokens: BTreeMap<String, AccessToken>,
 }
 
 impl User {
-    /// How many tokens a user may have.
+    /// The maximum number of tokens per user.
     pub const TOKENS_MAX: usize = 32;
 }
 
-/// A change of one user.
+/// A change to one user.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum UserChange {
-    /// A new one, without tokens. The first must be an admin.
+    /// Adds a user without tokens. The first user must be an admin.
     Add {
-        /// What it may do.
+        /// The user's permissions.
         role: UserRole,
-        /// Its password.
+        /// The password hash, if any.
         password: Option<PasswordHash>,
     },
-    /// It goes, with all its tokens.
+    /// Drops the user and all its tokens.
     Drop,
-    /// It may do more, or less.
+    /// Changes the role.
     Role(UserRole),
-    /// It gets another password, or none.
+    /// Sets or clears the password.
     Password(Option<PasswordHash>),
-    /// It gets another token.
+    /// Adds a token.
     AddToken {
-        /// What the token is called.
+        /// The token's name.
         name: String,
-        /// What is kept of it.
+        /// The hash of the token.
         token: AccessToken,
     },
-    /// A token is worth nothing any more.
+    /// Revokes a token.
     DropToken {
-        /// What it is called.
+        /// The token's name.
         name: String,
     },
 }

@@ -8,8 +8,8 @@ use super::document::Configuration;
 use super::rejection::Rejection;
 use super::user::{AccessToken, PasswordHash, User, UserChange, UserRole};
 
-/// Whether `name` can be a user's or a token's: 1 to 64 letters, digits, `-`, `_`, `.` and `@`, the
-/// first a letter or digit. No colon, which ends the name where it stands before a password.
+/// Validates a user or token name: 1 to 64 letters, digits, `-`, `_`, `.` and `@`, starting with a
+/// letter or digit. A colon is excluded because it separates the name from the password.
 ///
 /// # Errors
 /// [`Rejection::BadUserName`].
@@ -75,7 +75,8 @@ fn drop_user(held: &mut Configuration, name: &str) -> Result<Applied, Rejection>
     if !held.users.contains_key(name) {
         return Err(unknown(name));
     }
-    // The very last user may go, whatever it is: then only the machines themselves are let in.
+    // The only remaining user may always be dropped. Access is then limited to the servers' own
+    // hosts.
     if held.users.len() > 1 {
         check_admin_stays(held, name)?;
     }
@@ -92,7 +93,7 @@ fn set_role(held: &mut Configuration, name: &str, role: UserRole) -> Result<Appl
     Ok(change(&mut user_mut(held, name)?.role, role))
 }
 
-/// Users without an admin could only be changed on the servers themselves.
+/// Without an admin, users could be managed only from the servers' own hosts.
 fn check_admin_stays(held: &Configuration, name: &str) -> Result<(), Rejection> {
     let mut others = held.users.iter().filter(|(other, _)| *other != name);
     match others.any(|(_, user)| user.role == UserRole::Admin) {
@@ -137,7 +138,7 @@ fn unknown(name: &str) -> Rejection {
     Rejection::UnknownUser { name: name.chars().take(80).collect() }
 }
 
-/// The user, to be changed: nobody else sees it before the document is whole again.
+/// Copy-on-write access to a user. Earlier configuration versions are unaffected.
 fn user_mut<'a>(held: &'a mut Configuration, name: &str) -> Result<&'a mut User, Rejection> {
     held.users.get_mut(name).map(Arc::make_mut).ok_or_else(|| unknown(name))
 }

@@ -14,7 +14,7 @@ use super::rules::{DatabaseRules, ShardRules};
 use super::server::{Role, ServerStatus};
 use crate::ids::{LogId, NodeId};
 
-/// The names of the shards that `rules` ask for, [`MAIN`] always among them.
+/// The names of the shards that `rules` define, always including [`MAIN`].
 pub(super) fn shard_names(rules: &DatabaseRules) -> BTreeSet<String> {
     let named = rules.shards.keys().filter(|name| *name != EVERY && !is_hollow(name));
     named.cloned().chain([MAIN.to_owned()]).collect()
@@ -24,7 +24,8 @@ fn is_hollow(name: &str) -> bool {
     HOLLOW.iter().any(|hollow| hollow.eq_ignore_ascii_case(name))
 }
 
-/// Whether `name` can be a shard's: it names a directory, also where letters have no case.
+/// Validates a shard name, which becomes a directory name on a possibly case-insensitive file
+/// system.
 pub(super) fn check_shard_name(database: &str, name: &str) -> Result<(), Rejection> {
     if check_server_name(name).is_ok() && !is_hollow(name) {
         return Ok(());
@@ -33,7 +34,7 @@ pub(super) fn check_shard_name(database: &str, name: &str) -> Result<(), Rejecti
     Err(Rejection::BadShardName { database: database.to_owned(), shard })
 }
 
-/// Checks names in the settings themselves.
+/// Validates the server and data centre names in `settings`.
 pub(super) fn check_settings(settings: &Settings) -> Result<(), Rejection> {
     let roles = settings.roles.keys().filter(|name| *name != EVERY);
     let places = settings.places.iter().filter_map(|place| match place {
@@ -45,29 +46,29 @@ pub(super) fn check_settings(settings: &Settings) -> Result<(), Rejection> {
     names.chain(settings.data_centers.keys()).try_for_each(|name| check_server_name(name))
 }
 
-/// When what is asked for was found to be in order.
+/// How strictly rules are validated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Judged {
-    /// It is looked at now.
+    /// All checks apply.
     Now,
-    /// It was agreed on before: that roles are others since refuses it no more than it would if it was
-    /// there already.
+    /// The rules were accepted when an import was reserved. Role changes since then do not
+    /// invalidate them, just as for an existing database.
     Before,
 }
 
-/// A shard that is to be, in a database that has no such shard yet.
+/// Builds and validates the shards of one database.
 pub(super) struct Site<'a> {
     pub(super) held: &'a Configuration,
-    /// The name of the database.
+    /// Name of the playground's database.
     pub(super) name: &'a str,
-    /// Its settings are those that will hold.
+    /// The database, with its new settings.
     pub(super) database: &'a Database,
     pub(super) judged: Judged,
 }
 
 impl Site<'_> {
-    /// The shard that `rules` mean, placed and checked, with `log`. It keeps from `before` what
-    /// rules cannot change; without one it is founded.
+    /// Builds the shard that `rules` describe. An existing shard (`before`) keeps its copies and
+    /// bootstrap state; a new one is bootstrapped.
     pub(super) fn shard(
         &self,
         shard: &str,
@@ -137,7 +138,7 @@ impl Site<'_> {
         Ok(())
     }
 
-    /// Makes `owner` the static owner. Its place is by name from now on: an owner is awaited.
+    /// Makes `owner` the static owner, and lists it by name so that its entry survives a removal.
     pub(super) fn give(&self, name: &str, shard: &mut Shard, owner: &str) -> Result<(), Rejection> {
         let (database, shard_name) = (self.name.to_owned(), name.to_owned());
         let server = self.held.by_name(owner);
@@ -161,8 +162,8 @@ impl Site<'_> {
         Ok(())
     }
 
-    /// Fixes how the log begins: its voters are the masters that are there, and their copies, all
-    /// empty, are equal, hence online.
+    /// Chooses the initial voters: the online masters. Their copies are all empty and so equal, and
+    /// start as online.
     fn found(&self, name: &str, shard: &mut Shard) -> Result<(), Rejection> {
         let seen = self.seen(name, shard);
         let (there, away): (Vec<_>, Vec<_>) =
@@ -183,8 +184,8 @@ impl Site<'_> {
     }
 }
 
-/// A quorum that is given as a number must be within the masters that the shard could have, were
-/// there `fewer` of them. The mark has place for any number.
+/// Checks that each fixed quorum is within the number of masters the shard could have, minus
+/// `fewer`. A `<NEW_NODE>` marker allows any number.
 pub(super) fn check_quorums(shard: ShardRef<'_>, fewer: usize) -> Result<(), Rejection> {
     let settings = &shard.database.settings;
     let awaited = shard.awaited().filter(|name| role_of_name(settings, name) == Role::Master);

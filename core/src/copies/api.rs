@@ -1,4 +1,5 @@
-//! Messages between the two ends of a transfer, and calls to the files at each.
+//! Messages between the donor and the receiver of a snapshot transfer, and the file operations that
+//! each side performs.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -10,38 +11,38 @@ use crate::ids::{Generation, Index, LinkId, LogId, NodeId, Term};
 use crate::raft::Snapshot;
 use crate::shard::{StageId, Upload};
 
-/// BLAKE3 of a chunk as it is in the file.
+/// BLAKE3 hash of an uncompressed chunk.
 pub type ChunkHash = [u8; 32];
 
-/// A file in chunks.
+/// The size of a file and of the chunks in which it is transferred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FileShape {
-    /// How long it is.
+    /// File size in bytes.
     pub bytes: u64,
-    /// How long a chunk is, but for the last one; from 1 to [`FileShape::CHUNK_MAX`].
+    /// Size of every chunk except the last, from 1 to [`FileShape::CHUNK_MAX`] bytes.
     pub chunk: u32,
 }
 
 impl FileShape {
-    /// The longest chunk: a few of them on a link do not keep the messages of the logs waiting for
-    /// long.
+    /// Maximum chunk size. Small enough that a few queued chunks do not delay Raft messages on the
+    /// same link for long.
     pub const CHUNK_MAX: u32 = 1024 * 1024;
 
-    /// Whether it can be: not empty, its chunks within bounds, and no more of them than a number has
-    /// room for.
+    /// Whether the file is not empty, the chunk size is in range and the chunk count fits in a
+    /// `u32`.
     #[must_use]
     pub fn is_sound(self) -> bool {
         let sound = self.bytes > 0 && (1..=Self::CHUNK_MAX).contains(&self.chunk);
         sound && self.bytes.div_ceil(u64::from(self.chunk)) < u64::from(u32::MAX)
     }
 
-    /// How many chunks it has.
+    /// The number of chunks.
     #[must_use]
     pub fn chunks(self) -> u32 {
         u32::try_from(self.bytes.div_ceil(u64::from(self.chunk.max(1)))).unwrap_or(u32::MAX)
     }
 
-    /// Where chunk number `chunk` lies, and how long it is.
+    /// The offset and length of chunk number `chunk`.
     #[must_use]
     pub fn place(self, chunk: u32) -> (u64, u32) {
         let at = u64::from(chunk) * u64::from(self.chunk);
@@ -50,146 +51,147 @@ impl FileShape {
     }
 }
 
-/// A chunk on its way.
+/// The payload of a chunk.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ChunkData {
-    /// The receiver has it already: the hashes are equal.
+    /// Omitted, because the receiver already has a chunk with the same hash.
     Same,
-    /// As it is in the file.
+    /// Uncompressed.
     Plain(Bytes),
     /// Compressed with zstd.
     Packed(Bytes),
 }
 
-/// Why a donor does not serve.
+/// Why a donor refuses or aborts a transfer.
 #[derive(Clone, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 pub enum CopyRefusal {
-    /// It holds no copy of that shard that serves.
-    #[error("it has no copy that serves")]
+    /// The donor has no usable copy of the shard.
+    #[error("the donor has no usable copy")]
     NoCopy,
-    /// Its copy is not as far as is needed.
-    #[error("its copy is at entry {held}, and entry {needed} is needed")]
+    /// The donor's copy is too old.
+    #[error("the donor's copy is at entry {held}, but entry {needed} is required")]
     Behind {
-        /// How far it is.
+        /// The index that the donor has applied.
         held: Index,
-        /// How far it would have to be.
+        /// The index that the receiver requires.
         needed: Index,
     },
-    /// It serves as many as it does at one time.
-    #[error("it serves as many transfers as it can")]
+    /// The donor has reached its limit of concurrent transfers.
+    #[error("the donor has too many transfers in progress")]
     Busy,
-    /// It does not know of this transfer, or not any more.
-    #[error("it does not know of the transfer")]
+    /// The transfer is unknown to the donor, or has expired.
+    #[error("the transfer is unknown to the donor")]
     Unknown,
-    /// Its files failed.
+    /// A file operation failed on the donor.
     #[error("{0}")]
     Failed(String),
 }
 
-/// What the two ends of a transfer say. The receiver names the transfer; `transfer` is unique for it.
+/// A message of the snapshot transfer protocol. The receiver chooses `transfer`, an ID that is
+/// unique on that receiver.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CopyMessage {
-    /// Receiver: give me your copy.
+    /// Receiver to donor: requests a snapshot of the donor's copy.
     Ask {
-        /// How the receiver calls it.
+        /// Transfer ID.
         transfer: u64,
-        /// What it must hold at least.
+        /// The lowest acceptable snapshot index.
         at_least: Index,
     },
-    /// Donor: the snapshot is being made. Repeated, so that it is known to be alive.
+    /// Donor to receiver: the snapshot is being created. Repeated as a keepalive.
     Preparing {
-        /// Of which transfer.
+        /// Transfer ID.
         transfer: u64,
     },
-    /// Donor: this is what there is to fetch.
+    /// Donor to receiver: the snapshot is ready to fetch.
     Offer {
-        /// Of which transfer.
+        /// Transfer ID.
         transfer: u64,
-        /// The position of the content, with the membership there.
+        /// The snapshot's log position and the membership at that position.
         base: Box<Snapshot>,
-        /// The file.
+        /// File size and chunk size.
         shape: FileShape,
     },
-    /// Donor: no.
+    /// Donor to receiver: the transfer is refused or aborted.
     Refused {
-        /// Of which transfer.
+        /// Transfer ID.
         transfer: u64,
-        /// Why.
+        /// The cause.
         reason: CopyRefusal,
     },
-    /// Receiver: the next chunk.
+    /// Receiver to donor: requests one chunk.
     Fetch {
-        /// Of which transfer.
+        /// Transfer ID.
         transfer: u64,
-        /// Which.
+        /// Chunk number.
         chunk: u32,
-        /// The hash of what the receiver has in its place.
+        /// Hash of the data that the receiver already has at that offset.
         known: Option<ChunkHash>,
-        /// Whether it may be compressed: the link is slower than compressing.
+        /// Whether the donor may compress the chunk. Set when the link is slower than compression.
         pack: bool,
     },
-    /// Donor: a chunk.
+    /// Donor to receiver: one chunk.
     Chunk {
-        /// Of which transfer.
+        /// Transfer ID.
         transfer: u64,
-        /// Which.
+        /// Chunk number.
         chunk: u32,
-        /// Of the chunk as it is in the file.
+        /// Hash of the uncompressed chunk.
         hash: ChunkHash,
-        /// The content.
+        /// The payload.
         data: ChunkData,
     },
-    /// Receiver: it has all that it needs, or needs it no more.
+    /// Receiver to donor: the transfer is complete or cancelled.
     End {
-        /// Which transfer.
+        /// Transfer ID.
         transfer: u64,
     },
-    /// Receiver to the leader of the log, and the donor while it makes the snapshot: keep the
-    /// entries after this one for a while. Receiver to the donor: and the file of that position,
-    /// which it may ask nothing of for long.
+    /// Delays log compaction. The receiver, and the donor while it creates the snapshot, send this
+    /// to the leader so that it keeps the entries after `after` for a while. The receiver also
+    /// sends it to the donor to keep the snapshot at that position alive between fetches.
     Hold {
-        /// The last entry that is not needed.
+        /// The last entry that may be compacted.
         after: Index,
     },
-    /// Receiver: give me the file that was handed to you.
+    /// Receiver to donor: requests a file that was uploaded to the donor for a restore.
     AskUpload {
-        /// How the receiver calls it.
+        /// Transfer ID.
         transfer: u64,
-        /// How the donor calls it.
+        /// The donor's ID for the upload.
         upload: u64,
     },
-    /// The leader of the log: fetch this file, and keep it beside your copy.
+    /// Leader to member: fetch an uploaded file and stage it next to the live copy.
     Stage {
-        /// What to call it.
+        /// The ID to stage the file under.
         stage: StageId,
-        /// Where it is.
+        /// Where to fetch the file.
         upload: Upload,
     },
-    /// To the leader: what has become of that.
+    /// Member to leader: the result of [`CopyMessage::Stage`].
     Staged {
-        /// Which.
+        /// The staged file.
         stage: StageId,
-        /// Why it is not there; `None`: it is, durably.
+        /// The error; `None` if the file is durably staged.
         failed: Option<String>,
     },
-    /// The leader: no entry will ever name it.
+    /// Leader to member: delete a staged file, because no log entry will ever refer to it.
     Unstage {
-        /// Which.
+        /// The staged file.
         stage: StageId,
     },
 }
 
-/// Staged files that can go.
+/// Selects staged files to delete.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Unneeded {
-    /// This one.
+    /// One file.
     One(StageId),
-    /// Those of earlier terms.
+    /// All files staged in earlier terms.
     Before(Term),
 }
 
 impl Unneeded {
-    /// Whether this one can go.
+    /// Whether `stage` is selected.
     #[must_use]
     pub fn covers(self, stage: StageId) -> bool {
         match self {
@@ -199,122 +201,128 @@ impl Unneeded {
     }
 }
 
-/// What the files are to do. Calls of one log are carried out one after the other; reading for
-/// others and receiving go on beside each other.
+/// A file operation for the I/O layer. Operations on one log run in order, except that sending and
+/// receiving proceed concurrently.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CopyCall {
-    /// Makes the live copy, as it is at one position, ready for reading: [`CopyAnswer::Exported`].
+    /// Creates a snapshot of the live copy at a single position. Answered by
+    /// [`CopyAnswer::Exported`].
     Export {
-        /// What to call it; unique for this process.
+        /// Export ID, unique within this process.
         export: u64,
-        /// The live copy.
+        /// Generation of the live copy.
         live: Generation,
     },
-    /// Opens a file that was handed to this node, for reading: [`CopyAnswer::Exported`], at no position.
+    /// Opens an uploaded file for reading. Answered by [`CopyAnswer::Exported`] with position zero.
     ExportUpload {
-        /// What to call it; unique for this process, snapshots included.
+        /// Export ID, unique within this process and shared with snapshots.
         export: u64,
-        /// Which file.
+        /// Upload ID.
         upload: u64,
     },
-    /// Reads a chunk of it: [`CopyAnswer::Read`].
+    /// Reads one chunk of an export. Answered by [`CopyAnswer::Read`].
     Read {
-        /// Of which snapshot.
+        /// Export ID.
         export: u64,
-        /// Where it begins.
+        /// Byte offset.
         at: u64,
-        /// How long it is.
+        /// Length in bytes.
         len: u32,
-        /// If it has this hash it need not be given.
+        /// The data is omitted if it has this hash.
         known: Option<ChunkHash>,
-        /// Compress it, if that makes it smaller.
+        /// Whether to compress the chunk, if that makes it smaller.
         pack: bool,
     },
-    /// Removes the snapshot. No answer.
+    /// Deletes an export. Not answered.
     EndExport {
-        /// Which.
+        /// Export ID.
         export: u64,
     },
-    /// Makes ready to receive a file, keeping what lies there from earlier: [`CopyAnswer::Receiving`].
+    /// Prepares to receive a file, keeping data from earlier attempts. Answered by
+    /// [`CopyAnswer::Receiving`].
     Receive {
-        /// For which transfer; repeated in the answers.
+        /// Transfer ID, echoed in the answers.
         transfer: u64,
-        /// The file.
+        /// File size and chunk size.
         shape: FileShape,
-        /// To be staged as this; `None`: to be the live copy.
+        /// The ID to stage the file under; `None` if it is to become the live copy.
         stage: Option<StageId>,
     },
-    /// Checks a chunk by its hash and writes it: [`CopyAnswer::Written`].
+    /// Verifies a chunk against its hash and writes it. Answered by [`CopyAnswer::Written`].
     Write {
-        /// Of which transfer.
+        /// Transfer ID.
         transfer: u64,
-        /// Where it begins; repeated in the answer.
+        /// Byte offset, echoed in the answer.
         at: u64,
-        /// How long it must be.
+        /// Expected uncompressed length.
         len: u32,
-        /// What it must be.
+        /// Expected hash.
         hash: ChunkHash,
-        /// Its content; never [`ChunkData::Same`].
+        /// The payload; never [`ChunkData::Same`].
         data: ChunkData,
     },
-    /// All is there. Makes the file durable, checks that it is a copy at this position, gives it its
-    /// place as this generation and makes that durable: [`CopyAnswer::Finished`]. Nothing that is
-    /// there is touched, but a directory of that generation: it was never named.
+    /// Syncs the complete file, checks that it is a copy at the expected position, and durably
+    /// installs it as `generation`. Answered by [`CopyAnswer::Finished`].
+    ///
+    /// Existing data is left untouched, except for a leftover directory of the same generation,
+    /// which the log store never recorded.
     Finish {
-        /// Of which transfer.
+        /// Transfer ID.
         transfer: u64,
-        /// How long the file must be.
+        /// Expected file size.
         bytes: u64,
-        /// What it must hold.
+        /// Expected log position.
         at: Position,
-        /// Where it goes.
+        /// The generation to install the file as.
         generation: Generation,
     },
-    /// All is there. Makes the file durable, checks that it can become a copy, and keeps it as this
-    /// stage: [`CopyAnswer::Finished`].
+    /// Syncs the complete file, checks that it can become a copy, and stages it. Answered by
+    /// [`CopyAnswer::Finished`].
     FinishStage {
-        /// Of which transfer.
+        /// Transfer ID.
         transfer: u64,
-        /// How long the file must be.
+        /// Expected file size.
         bytes: u64,
-        /// What it is to be called.
+        /// The ID to stage the file under.
         stage: StageId,
     },
-    /// Keeps a file that was handed to this node as this stage, durably: [`CopyAnswer::Staged`].
+    /// Durably stages a file that was uploaded to this node. Answered by [`CopyAnswer::Staged`].
     StageOwn {
-        /// What it is to be called.
+        /// The ID to stage the file under.
         stage: StageId,
-        /// Which file.
+        /// Upload ID.
         upload: u64,
     },
-    /// Gives a staged file its position, and its place as this generation, durably:
-    /// [`CopyAnswer::Placed`]. The stage stays, for a restart that finds no record of the generation.
+    /// Stamps a staged file with a log position and durably installs it as `generation`. Answered
+    /// by [`CopyAnswer::Placed`]. The staged file is kept, in case the node restarts before it
+    /// records the new generation.
     Place {
-        /// Which.
+        /// The staged file.
         stage: StageId,
-        /// What it is to say that it holds.
+        /// The log position to record in the copy.
         at: Position,
-        /// All that it is to remember.
+        /// The copy's complete metadata.
         notes: Vec<Note>,
-        /// Where it goes.
+        /// The generation to install the file as.
         generation: Generation,
     },
-    /// Looks whether the disk has room for these copies a second time: [`CopyAnswer::Fits`].
+    /// Checks whether there is disk space for a duplicate of these copies. Answered by
+    /// [`CopyAnswer::Fits`].
     Fits {
         /// The live copy of each log.
         copies: Vec<(LogId, Generation)>,
     },
-    /// Takes what this machine held as another node, before its cluster dissolved, as a copy at this
-    /// position, and gives it its place as this generation, durably: [`CopyAnswer::Imported`]. What it
-    /// was taken from stays as it was. May be done again.
+    /// Durably installs a copy that this machine held under its previous node ID, before its
+    /// cluster was dissolved. Leaves the source unchanged and is idempotent. Answered by
+    /// [`CopyAnswer::Imported`].
     Import {
-        /// What it was there.
+        /// Identifies the source copy in the dissolved cluster.
         origin: Origin,
-        /// What it is to say that it holds.
+        /// The log position to record in the copy.
         at: Position,
-        /// All that it is to remember.
+        /// The copy's complete metadata.
         notes: Vec<Note>,
-        /// Where it goes.
+        /// The generation to install the file as.
         generation: Generation,
     },
     /// Checks whether any user table has a row: [`CopyAnswer::RowsChecked`].
@@ -324,86 +332,86 @@ pub enum CopyCall {
         /// The live copy.
         live: Generation,
     },
-    /// Removes staged files. No answer.
+    /// Deletes staged files. Not answered.
     Unstage(Unneeded),
-    /// Puts everything but the live copy away, durably: other generations to the backups, unless
-    /// they were never whole, and what was received, unless that goes on: [`CopyAnswer::Tidied`].
-    /// May be done again.
+    /// Durably removes everything except the live copy. Other generations are archived, or deleted
+    /// if they were never complete. Partially received data is deleted unless a transfer is in
+    /// progress. Idempotent. Answered by [`CopyAnswer::Tidied`].
     Tidy {
-        /// The live copy; `None`: the shard is no more.
+        /// The live copy; `None` if the shard was removed.
         live: Option<Generation>,
-        /// Whether something is being received.
+        /// Whether a transfer is in progress.
         receiving: bool,
-        /// What the backup is called: database and shard.
+        /// The database and shard names, which name the archive.
         name: (String, String),
     },
 }
 
-/// The answer to a [`CopyCall`].
+/// The result of a [`CopyCall`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CopyAnswer {
-    /// The snapshot is being made, and has grown: said every second or so while it does.
+    /// The snapshot is still being created and has grown. Reported about once a second.
     Exporting {
-        /// Which.
+        /// Export ID.
         export: u64,
     },
-    /// The snapshot is there.
+    /// The export is ready to read.
     Exported {
-        /// Which.
+        /// Export ID.
         export: u64,
-        /// What it holds.
+        /// The snapshot's log position.
         at: Position,
-        /// How long it is.
+        /// File size.
         bytes: u64,
     },
-    /// A chunk of it.
+    /// One chunk of an export.
     Read {
-        /// Of which snapshot.
+        /// Export ID.
         export: u64,
-        /// Of the chunk as it is in the file.
+        /// Hash of the uncompressed chunk.
         hash: ChunkHash,
-        /// Its content, or that it is the same.
+        /// The payload.
         data: ChunkData,
     },
-    /// The snapshot cannot be made or read; it is gone.
+    /// The export could not be created or read, and has been deleted.
     ExportFailed {
-        /// Which.
+        /// Export ID.
         export: u64,
-        /// Why.
+        /// The cause.
         fault: Fault,
     },
-    /// Ready; these are the hashes of the chunks that lie there, in order. There may be fewer than
-    /// the file is to have.
+    /// The file is ready to be written.
     Receiving {
-        /// For which transfer.
+        /// Transfer ID.
         transfer: u64,
-        /// Chunk by chunk.
+        /// Hashes of the chunks left by earlier attempts, in order. May cover only a prefix of the
+        /// file.
         known: Vec<ChunkHash>,
     },
-    /// A chunk is written.
+    /// A chunk was written.
     Written {
-        /// Of which transfer.
+        /// Transfer ID.
         transfer: u64,
-        /// Where it begins.
+        /// Byte offset.
         at: u64,
     },
-    /// The new copy is in its place, durably.
+    /// The received file is durably installed or staged.
     Finished {
-        /// Of which transfer.
+        /// Transfer ID.
         transfer: u64,
     },
-    /// A file of this node's own is staged, or cannot be.
+    /// The result of [`CopyCall::StageOwn`].
     Staged {
-        /// Which.
+        /// The staged file.
         stage: StageId,
-        /// Why not.
+        /// Whether staging succeeded.
         result: Result<(), Fault>,
     },
-    /// A staged file is in its place, or cannot be.
+    /// The result of [`CopyCall::Place`].
     Placed {
-        /// Which.
+        /// The staged file.
         stage: StageId,
-        /// [`Fault::Missing`]: there is no such stage. [`Fault::Corrupt`]: it is of no use.
+        /// [`Fault::Missing`] if no such file is staged; [`Fault::Corrupt`] if it is unusable.
         result: Result<(), Fault>,
     },
     /// The answer to [`CopyCall::CheckRows`].
@@ -413,79 +421,80 @@ pub enum CopyAnswer {
         /// Whether user tables and rows were found.
         result: Result<crate::wire::Content, Fault>,
     },
-    /// There is room, or not: [`Fault::Full`] says what is lacking.
+    /// The result of [`CopyCall::Fits`].
     Fits {
-        /// Why not.
+        /// [`Fault::Full`] describes the shortfall.
         result: Result<(), Fault>,
     },
-    /// What was brought is in its place, or cannot be.
+    /// The result of [`CopyCall::Import`].
     Imported {
-        /// [`Fault::Missing`]: it is not where it was put aside. [`Fault::Corrupt`]: it lacks something.
+        /// [`Fault::Missing`] if the source is not in the archive; [`Fault::Corrupt`] if it is
+        /// incomplete.
         result: Result<(), Fault>,
     },
-    /// What was not needed is put away, or some of it still lies where it lay.
+    /// The result of [`CopyCall::Tidy`].
     Tidied {
-        /// Beside which copy; `None`: the shard is no more.
+        /// The live copy, as given in the call.
         live: Option<Generation>,
-        /// Why not.
+        /// After an error, some of the files may remain.
         result: Result<(), Fault>,
     },
-    /// Receiving failed. What was written before may still be there.
+    /// Receiving failed. Chunks written earlier may remain on disk.
     ReceiveFailed {
-        /// Of which transfer.
+        /// Transfer ID.
         transfer: u64,
-        /// Why. [`Fault::Corrupt`]: what was received is worth nothing, and is gone.
+        /// The cause. After [`Fault::Corrupt`], the received data has been deleted.
         fault: Fault,
     },
 }
 
-/// How far a transfer is.
+/// Progress of a snapshot transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CopyProgress {
-    /// From whom.
+    /// The sending node.
     pub donor: NodeId,
-    /// Bytes of the file that are there.
+    /// Bytes that the receiver has so far.
     pub done: u64,
-    /// Bytes of the file; 0 while the donor makes it ready.
+    /// File size; 0 while the donor prepares the snapshot.
     pub total: u64,
-    /// Bytes a second of late.
+    /// Recent throughput in bytes per second.
     pub rate: u64,
-    /// Bytes that were there from an earlier attempt.
+    /// Bytes reused from an earlier attempt.
     pub kept: u64,
 }
 
 impl CopyProgress {
-    /// Nothing yet.
+    /// A transfer from `donor` that has not started.
     #[must_use]
     pub fn from(donor: NodeId) -> Self {
         Self { donor, done: 0, total: 0, rate: 0, kept: 0 }
     }
 
-    /// Seconds that are left at this rate; `None` if that cannot be told yet.
+    /// Estimated seconds remaining; `None` until the size and the rate are known.
     #[must_use]
     pub fn seconds_left(&self) -> Option<u64> {
         (self.total > 0 && self.rate > 0).then(|| (self.total - self.done).div_ceil(self.rate))
     }
 }
 
-/// What a node says of a copy of its own.
+/// The state of a copy, as reported by the node that holds it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CopyState {
-    /// It is open and follows the log.
+    /// The copy is open and applies the log.
     Whole,
-    /// It is opened, or opened again after a failure.
+    /// The copy is being opened, possibly after a failure.
     Opening,
-    /// It cannot go on from the log, and nothing is on its way; why.
+    /// The copy cannot catch up from the log, for the given reason, and no transfer is in progress.
     Lacking(String),
-    /// A full copy is on its way.
+    /// A snapshot transfer is in progress.
     Receiving(CopyProgress),
 }
 
-/// What a node tells the others of a copy of its own.
+/// A node's report to its peers about one of its copies.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CopyReport {
-    /// Every entry up to here is in it.
+    /// The last applied log index.
     pub applied: Index,
-    /// What it is.
+    /// The copy's state.
     pub state: CopyState,
 }

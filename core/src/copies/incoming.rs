@@ -1,4 +1,4 @@
-//! The receiver of one full copy, from one donor.
+//! The receiving side of one snapshot transfer from one donor.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -13,73 +13,72 @@ use crate::raft::Snapshot;
 use crate::shard::StageId;
 use crate::time::Time;
 
-/// Chunks that are asked for or being written at one time, at first: enough to keep both ends busy, and
-/// few enough that what shares the link with them does not wait for long.
+/// Initial number of chunks that are requested or being written at a time. Enough to keep both
+/// sides busy without delaying other traffic on the link for long.
 const WINDOW: usize = 12;
-/// At least so many later, and at most: as many as donors allow, or 8 MiB of them in memory.
+/// Bounds of the adaptive window. The maximum is the donor's limit, and keeps about 8 MiB in
+/// memory.
 const WINDOW_MIN: usize = 4;
 const WINDOW_MAX: usize = 32;
-/// The window is fitted to what came in such a span: so long does what shares the link wait at most,
-/// and half as long again while the window grows.
+/// The window is sized to the number of chunks that arrive in this time. Other traffic on the link
+/// therefore waits about this long, or 1.5 times as long while the window grows.
 const SPAN: Duration = Duration::from_millis(50);
-/// A donor that is silent for so long is replaced.
+/// A donor that sends nothing for this long is replaced.
 const SILENCE: Duration = Duration::from_secs(5);
-/// How often the rate is measured.
 const MEASURE: Duration = Duration::from_millis(500);
-/// Below so many bytes a second compressing is faster than the link.
+/// Below this throughput, in bytes per second, compression is faster than the link.
 const SLOW: u64 = 60_000_000;
 
-/// What the file is for.
+/// The purpose of the transferred file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Goal {
-    /// To become the live copy.
+    /// Replace the live copy.
     Copy {
-        /// What it is to be called.
+        /// The generation to install the file as.
         generation: Generation,
-        /// What it must hold.
+        /// The lowest acceptable snapshot index.
         at_least: Index,
     },
-    /// To be staged.
+    /// Stage an uploaded file for a restore.
     Stage {
-        /// What it is to be called.
+        /// The ID to stage the file under.
         stage: StageId,
-        /// How the donor calls it.
+        /// The donor's ID for the upload.
         upload: u64,
     },
 }
 
-/// What the receiver wants done.
+/// An action or result that the receiver hands to the node.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Tell the donor.
+    /// Send a message to the donor.
     Send(CopyMessage),
-    /// Have the files do something.
+    /// Perform a file operation.
     Call(CopyCall),
-    /// The donor is of no use; what came from it stays.
+    /// The donor failed. Chunks already received are kept for the next attempt.
     DonorFailed {
-        /// In words.
         reason: String,
-        /// It has said no, for now.
+        /// The donor declined for now, rather than failing.
         refused: bool,
     },
-    /// The files of this node failed.
+    /// A local file operation failed.
     Failed(Fault),
-    /// The copy lies whole and durable in its place.
+    /// The new copy is complete and durably installed.
     Ready { base: Box<Snapshot>, generation: Generation },
-    /// The file is staged, durably.
+    /// The file is durably staged.
     Staged(StageId),
 }
 
 #[derive(Debug)]
 enum Phase {
     Asking,
-    /// The file is made ready.
+    /// The destination file is being prepared.
     Opening {
         base: Box<Snapshot>,
         shape: FileShape,
     },
     Fetching(Fetching),
-    /// The file is made durable and put in its place.
+    /// The file is being synced and installed.
     Finishing {
         base: Box<Snapshot>,
     },
@@ -91,29 +90,31 @@ struct Fetching {
     base: Box<Snapshot>,
     shape: FileShape,
     known: Vec<ChunkHash>,
-    /// The next chunk to ask for.
+    /// The next chunk to request.
     next: u32,
     asked: BTreeSet<u32>,
-    /// By where they lie.
+    /// Lengths of the chunks being written, by offset.
     writing: BTreeMap<u64, u32>,
-    /// Bytes that came over the link.
+    /// Uncompressed bytes received from the donor.
     moved: u64,
     began: Time,
-    /// Chunks that may be on their way now, and how many have come since when.
+    /// The current limit on chunks in flight. `come` chunks have arrived since it was set at
+    /// `since`.
     window: usize,
     come: usize,
     since: Time,
 }
 
 impl Fetching {
-    /// A chunk has come: fits the window to how fast they come.
+    /// Counts an arrived chunk and adapts the window to the arrival rate.
     fn fit_window(&mut self, now: Time) {
         self.come += 1;
         let (elapsed, full) = (now.since(self.since), self.come >= self.window);
         if elapsed < SPAN && !full {
             return;
         }
-        // So many as come in one span, and half as many again: more is tried for as long as they come.
+        // Allow 1.5 times the chunks that arrive in one span, so that the window grows until the
+        // link is saturated.
         let nanos = elapsed.as_nanos().max(1);
         let in_span = SPAN.as_nanos().saturating_mul(self.come as u128) / nanos;
         let in_span = usize::try_from(in_span).unwrap_or(usize::MAX).min(WINDOW_MAX);
@@ -122,7 +123,7 @@ impl Fetching {
     }
 }
 
-/// One transfer.
+/// The receiver's state machine for one transfer.
 #[derive(Debug)]
 pub(crate) struct Incoming {
     transfer: u64,
@@ -130,7 +131,7 @@ pub(crate) struct Incoming {
     rate_max: Option<u64>,
     phase: Phase,
     progress: CopyProgress,
-    /// When the donor was last heard, or the own files answered.
+    /// The last message from the donor or completed file operation.
     heard: Time,
     measured: (Time, u64),
     pack: bool,
@@ -138,7 +139,7 @@ pub(crate) struct Incoming {
 }
 
 impl Incoming {
-    /// Asks `donor` for what `goal` says. No more than `rate_max` bytes a second are asked for.
+    /// Starts a transfer from `donor`, limited to `rate_max` bytes per second.
     pub(crate) fn new(
         (transfer, donor): (u64, NodeId),
         goal: Goal,
@@ -166,7 +167,7 @@ impl Incoming {
         self.progress.donor
     }
 
-    /// Whether anything is still to come from the donor.
+    /// Whether more data is expected from the donor.
     pub(crate) fn needs_donor(&self) -> bool {
         !matches!(self.phase, Phase::Finishing { .. } | Phase::Over)
     }
@@ -175,7 +176,7 @@ impl Incoming {
         self.progress
     }
 
-    /// The content that it will have, once that is known: the log is needed from there on.
+    /// The snapshot's position, once it is offered. The log must be retained from there on.
     pub(crate) fn base(&self) -> Option<&Snapshot> {
         match &self.phase {
             Phase::Opening { base, .. } | Phase::Finishing { base } => Some(base),
@@ -188,7 +189,7 @@ impl Incoming {
         self.steps.pop_front()
     }
 
-    /// When it is to be looked at.
+    /// When `tick` is next due.
     pub(crate) fn next(&self) -> Time {
         match &self.phase {
             Phase::Fetching(fetching) => {
@@ -200,14 +201,14 @@ impl Incoming {
         }
     }
 
-    /// Tells the donor that it is not needed any more.
+    /// Ends the transfer and notifies the donor.
     pub(crate) fn end(&mut self) {
         self.steps.push_back(Step::Send(CopyMessage::End { transfer: self.transfer }));
         self.phase = Phase::Over;
     }
 
     pub(crate) fn tick(&mut self, now: Time) {
-        // While this node's own files are at work, nothing is expected of the donor.
+        // The donor timeout does not run while the transfer waits only for local file operations.
         let expected = match &self.phase {
             Phase::Asking => true,
             Phase::Fetching(fetching) => !fetching.asked.is_empty(),
@@ -217,7 +218,7 @@ impl Incoming {
             self.heard = now;
         } else if now.since(self.heard) >= SILENCE {
             sometimes!(DonorSilent);
-            self.give_up("it has been silent for too long", false);
+            self.give_up("the donor stopped responding", false);
             return;
         }
         self.measure(now);
@@ -227,7 +228,7 @@ impl Incoming {
     pub(crate) fn on_message(&mut self, now: Time, message: CopyMessage) {
         self.heard = now;
         if !self.needs_donor() {
-            return; // It may have given up giving: all of it is here.
+            return; // All chunks have arrived, so a late refusal is irrelevant.
         }
         match message {
             CopyMessage::Offer { transfer, base, shape } if transfer == self.transfer => {
@@ -253,7 +254,7 @@ impl Incoming {
             Goal::Stage { .. } => Index::ZERO,
         };
         if base.index < at_least || !shape.is_sound() {
-            self.give_up("it offers less than was asked for", false);
+            self.give_up("the donor offered an outdated or invalid snapshot", false);
             return;
         }
         self.progress.total = shape.bytes;
@@ -313,7 +314,8 @@ impl Incoming {
         }
     }
 
-    /// Asks for what comes next, as far as the window and the rate allow.
+    /// Requests as many chunks as the window and the rate limit allow, and finishes the file once
+    /// all are written.
     fn fetch(&mut self, now: Time) {
         let (transfer, pack, rate_max) = (self.transfer, self.pack, self.rate_max);
         let Phase::Fetching(fetching) = &mut self.phase else { return };
@@ -367,7 +369,7 @@ impl Incoming {
                 self.progress.kept += u64::from(len);
             }
             ChunkData::Same => {
-                self.give_up("it takes a chunk for known that is not", false);
+                self.give_up("the donor omitted a chunk that the receiver does not have", false);
                 return;
             }
             data => {
@@ -411,7 +413,8 @@ impl Incoming {
         let before = self.progress.rate;
         self.progress.rate = if before == 0 { latest } else { (before + latest) / 2 };
         self.measured = (now, self.progress.done);
-        // Packing made it faster or not: it is not undone, or the two would alternate.
+        // Compression stays on once enabled. It raises the measured rate, so the choice would
+        // otherwise oscillate.
         self.pack |= self.progress.rate < SLOW && self.rate_max.is_none_or(|max| max > SLOW);
     }
 
@@ -421,7 +424,7 @@ impl Incoming {
     }
 }
 
-/// Bytes that may have come by now at this rate.
+/// The bytes that the rate limit permits between `began` and `now`.
 fn allowed(rate: u64, now: Time, began: Time) -> u64 {
     let millis = u64::try_from(now.since(began).as_millis()).unwrap_or(u64::MAX);
     u64::try_from(u128::from(rate) * u128::from(millis) / 1000).unwrap_or(u64::MAX)

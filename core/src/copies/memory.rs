@@ -1,4 +1,4 @@
-//! The files of a copy in memory, for tests and for the simulator.
+//! An in-memory implementation of the transfer file operations, for tests and the simulator.
 
 use std::collections::BTreeMap;
 
@@ -10,30 +10,31 @@ use crate::engine::{Engine as _, Fault, Note, Position};
 use crate::ids::Generation;
 use crate::shard::StageId;
 
-/// All that lies on one disk of one shard.
+/// All files of one shard on one node.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryFiles {
-    /// The copies in their places. The one that the store names is the live one.
+    /// Installed copies. The log store records which generation is live.
     pub generations: BTreeMap<Generation, Memory>,
-    /// What has been received of another one.
+    /// A partially received snapshot.
     pub incoming: Option<Vec<u8>>,
-    /// Files that were handed to the node.
+    /// Files uploaded to this node, by upload ID.
     pub uploads: BTreeMap<u64, Vec<u8>>,
-    /// What has been received of a file that is to be staged, and by which transfer.
+    /// The transfer ID and partial content of a file being staged.
     pub staging: Option<(u64, Vec<u8>)>,
-    /// Files that wait for the entry that names them.
+    /// Staged files that await their restore entry.
     pub staged: BTreeMap<StageId, Memory>,
-    /// Snapshots for others.
+    /// Snapshots being sent to other nodes, by export ID.
     pub exports: BTreeMap<u64, Vec<u8>>,
-    /// What was put away, the oldest first.
+    /// Archived copies, oldest first.
     pub backups: Vec<((String, String), Memory)>,
-    /// The next call but [`CopyCall::Unstage`] and [`CopyCall::EndExport`] fails with this.
+    /// A fault to inject into the next call, other than [`CopyCall::Unstage`] and
+    /// [`CopyCall::EndExport`].
     pub fail: Option<Fault>,
     shape: Option<FileShape>,
 }
 
 impl MemoryFiles {
-    /// The process has ended: its snapshots for others are gone with the next start.
+    /// Simulates a process crash. Exports and uploads do not survive it.
     pub fn kill(&mut self) {
         self.exports.clear();
         self.uploads.clear();
@@ -41,10 +42,10 @@ impl MemoryFiles {
         self.generations.values_mut().for_each(Memory::kill);
     }
 
-    /// Makes or opens a copy, as [`crate::shard::CallKind::Open`] says.
+    /// Creates or opens a copy, as specified by [`crate::shard::CallKind::Open`].
     ///
     /// # Errors
-    /// [`Fault::Missing`].
+    /// [`Fault::Missing`] if the generation does not exist and `create` is false.
     pub fn open(&mut self, generation: Generation, create: bool) -> Result<&mut Memory, Fault> {
         if create {
             self.generations.insert(generation, Memory::default());
@@ -55,7 +56,7 @@ impl MemoryFiles {
         Ok(engine)
     }
 
-    /// Carries out a call.
+    /// Performs a file operation and returns its result, if it has one.
     pub fn carry_out(&mut self, call: CopyCall) -> Option<CopyAnswer> {
         match call {
             CopyCall::Export { export, live } => Some(self.export(export, live)),
@@ -118,9 +119,10 @@ impl MemoryFiles {
                 let result = self.fail.take().map_or(Ok(()), Err);
                 Some(CopyAnswer::Fits { result })
             }
-            // Where another node's files are only the world knows that runs it.
+            // Only the test harness can reach another node's files, so it handles imports itself.
             CopyCall::Import { origin, .. } => {
-                let result = Err(Fault::Missing(format!("what {} held", origin.node.short())));
+                let result =
+                    Err(Fault::Missing(format!("the copy of former node {}", origin.node.short())));
                 Some(CopyAnswer::Imported { result })
             }
             CopyCall::Unstage(which) => {
@@ -134,7 +136,7 @@ impl MemoryFiles {
         }
     }
 
-    /// Takes what another node held as a copy at this position.
+    /// Installs a former node's copy as generation `to`, with the given position and metadata.
     pub fn import(&mut self, held: &Memory, (at, notes): (Position, &[Note]), to: Generation) {
         self.generations.insert(to, held.placed(at, notes));
     }
@@ -176,13 +178,14 @@ impl MemoryFiles {
         }
         let held =
             self.staging.take().filter(|(of, held)| *of == transfer && held.len() as u64 == bytes);
-        let (_, held) = held.ok_or_else(|| Fault::Corrupt("it is not whole".to_owned()))?;
+        let (_, held) =
+            held.ok_or_else(|| Fault::Corrupt("the staged file is incomplete".to_owned()))?;
         self.stage(stage, &held)
     }
 
     fn stage(&mut self, stage: StageId, file: &[u8]) -> Result<(), Fault> {
         let made = Memory::from_file(file);
-        let made = made.ok_or_else(|| Fault::Corrupt("it is no database".to_owned()))?;
+        let made = made.ok_or_else(|| Fault::Corrupt("the file is not a database".to_owned()))?;
         self.staged.insert(stage, made);
         Ok(())
     }
@@ -232,10 +235,10 @@ impl MemoryFiles {
             return Err(fault);
         }
         let (ChunkData::Plain(bytes) | ChunkData::Packed(bytes)) = data else {
-            return Err(Fault::Corrupt("there is no content".to_owned()));
+            return Err(Fault::Corrupt("the chunk has no data".to_owned()));
         };
         if hash(&bytes) != is || bytes.len() != place.1 as usize {
-            return Err(Fault::Corrupt("the chunk is not what it was".to_owned()));
+            return Err(Fault::Corrupt("chunk hash or length mismatch".to_owned()));
         }
         let held = match &mut self.staging {
             Some((of, held)) if *of == transfer => held,
@@ -256,12 +259,13 @@ impl MemoryFiles {
         let held = self.incoming.take().unwrap_or_default();
         let made = Memory::from_file(&held).filter(|_| held.len() as u64 == bytes);
         let made = made.filter(|made| made.position() == at);
-        let made = made.ok_or_else(|| Fault::Corrupt("what came is no copy".to_owned()))?;
+        let made =
+            made.ok_or_else(|| Fault::Corrupt("the received file is not a valid copy".to_owned()))?;
         self.generations.insert(to, made);
         Ok(())
     }
 
-    /// Files go one after the other; where it fails, the last of them does not.
+    /// Archives generations one at a time. An injected fault leaves the last one behind.
     fn tidy(
         &mut self,
         live: Option<Generation>,
@@ -296,7 +300,7 @@ fn range((at, len): (u64, u32)) -> std::ops::Range<usize> {
     at..at.saturating_add(len as usize)
 }
 
-/// FNV-1a over the width of the real hash, each lane with an offset of its own.
+/// A cheap stand-in for BLAKE3: four FNV-1a lanes with different offsets.
 fn hash(chunk: &[u8]) -> ChunkHash {
     let mut all = [0; 32];
     for (lane, part) in (0_u64..).zip(all.chunks_exact_mut(8)) {

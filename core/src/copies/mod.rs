@@ -1,24 +1,23 @@
-//! Full copies: how the content of a shard comes to a node that cannot get it from the log.
+//! Snapshot transfer: the full sync of a copy that cannot catch up from the Raft log.
 //!
-//! Most of the time a copy follows its log, and one that was away catches up from it. When the log
-//! of the leader begins behind what the copy holds, or the copy is damaged or gone, the content comes
-//! as a file instead: one of the other copies, the *donor*, holds its own at one position, and the
-//! receiver fetches it in chunks, puts it in place beside its old copy, names it in its store, and
-//! goes on from the log. What must hold:
+//! A copy normally applies its shard's log, and catches up from it after downtime. It needs a
+//! snapshot if the leader has compacted the entries that it lacks, or if its file is corrupt or
+//! missing. Another copy, the *donor*, then takes a snapshot at one log position. The *receiver*
+//! fetches it in chunks, installs it next to its old copy, records the new generation in its log
+//! store, and resumes from the log.
 //!
-//! * The old copy stays where it is, and the one that is opened after a crash, until the new one is
-//!   whole, durable and named: [`CopyCall::Finish`], then the record, then [`CopyCall::Tidy`].
-//! * A chunk counts when its hash is right. What lies there from an earlier attempt is not fetched
-//!   again where the donor's chunk has the same hash, whoever the donor is.
-//! * A donor that is silent, fails or goes is replaced; what came from it stays.
-//! * Nothing here decides what is committed: a snapshot is of a committed position, and a log that
-//!   begins behind it says no more than that.
+//! # Invariants
 //!
-//! A file that is to replace the content of all copies comes to each in the same chunks, and is kept
-//! beside the live copy until the log says when it takes its place (`shard::restore`).
+//! * The old copy stays in place, and is the one opened after a crash, until the new one is
+//!   complete, durable and recorded. The order is [`CopyCall::Finish`], the log store record, then
+//!   [`CopyCall::Tidy`].
+//! * A chunk is accepted only if its hash matches. Chunks from an earlier attempt are reused when
+//!   their hash equals the donor's, even if the donor has changed.
+//! * A donor that fails or stops responding is replaced, and the chunks received from it are kept.
+//! * Transfers never affect what is committed: a snapshot is always of a committed position.
 //!
-//! Files: `api` what goes in and out · `plan` what a copy needs, and from whom · `incoming` the
-//! receiver · `outgoing` the donor.
+//! A restore distributes its uploaded file to every copy with the same protocol. The file is
+//! *staged* next to the live copy until a log entry installs it.
 
 mod api;
 mod incoming;

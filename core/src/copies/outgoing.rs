@@ -1,4 +1,4 @@
-//! The donor: one snapshot of a copy, and all who fetch it.
+//! The sending side of a snapshot transfer: one snapshot, shared by all receivers that fetch it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -9,51 +9,52 @@ use crate::ids::{Generation, Index, NodeId};
 use crate::raft::Snapshot;
 use crate::time::Time;
 
-/// Chunks that one receiver may have asked for and not been given. A sound one asks for fewer.
+/// Maximum number of outstanding chunk requests per receiver. A correct receiver stays within it.
 const WINDOW_MAX: usize = 32;
-/// How often those who wait for a snapshot are told that it is being made.
+/// Interval between keepalives while the snapshot is being created.
 const BEAT: Duration = Duration::from_secs(1);
-/// A snapshot that nobody has read from or asked to keep for so long is removed. Until then one who
-/// was cut off finds it, and what it has already.
+/// A snapshot is deleted after this long without a fetch or keepalive. Until then, a receiver that
+/// was disconnected can resume from it.
 const IDLE: Duration = Duration::from_secs(30);
-/// Files that do not get on with a snapshot for so long hang: as long as an engine may be silent.
+/// Snapshot creation counts as stalled after this long without progress. Matches the stall timeout
+/// of the engine.
 const HANGS: Duration = Duration::from_secs(20);
 
-/// What the donor wants done.
+/// An action that the donor hands to the node.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Tell a receiver.
+    /// Send a message to a receiver.
     Send(NodeId, CopyMessage),
-    /// Have the files do something.
+    /// Perform a file operation.
     Call(CopyCall),
-    /// Keep what comes after this entry for a while, in the own log and the owner's. The snapshot that is
-    /// being made will be of a position from there on: this log has to know it, and the owner's has to
-    /// bring up whoever gets it.
+    /// Retain the entries after this index for a while, locally and on the owner. The snapshot will
+    /// be at or after this index: the local log must still know that position, and the owner's log
+    /// must be able to catch the receiver up.
     Hold(Index),
 }
 
-/// Who fetches: the node, and how it calls the transfer.
+/// A receiver's node ID and transfer ID.
 type User = (NodeId, u64);
 
-/// One snapshot.
+/// The donor's state machine for one snapshot or uploaded file.
 #[derive(Debug)]
 pub(crate) struct Outgoing {
     export: u64,
-    /// A file that was handed to this node; `None`: a snapshot of its copy.
+    /// The uploaded file being sent; `None` for a snapshot of the local copy.
     upload: Option<u64>,
-    /// That copy.
+    /// The generation of the local copy, for a snapshot.
     live: Option<Generation>,
-    /// Where the copy was when the snapshot was asked for.
+    /// The copy's applied index when the snapshot was requested.
     after: Index,
-    /// What it holds; `None` while it is being made.
+    /// The snapshot's position and size; `None` while it is being created.
     made: Option<(Box<Snapshot>, FileShape)>,
-    /// When it last grew, and whether that is too long ago.
+    /// When snapshot creation last made progress.
     grown: Time,
     hangs: bool,
     chunk: u32,
-    /// When each was last heard.
+    /// The last activity of each receiver.
     users: BTreeMap<User, Time>,
-    /// Chunks that are being read, in order, and for whom.
+    /// Outstanding chunk reads and their receivers, in request order.
     reading: VecDeque<(User, u32)>,
     next: Time,
     used: Time,
@@ -62,8 +63,8 @@ pub(crate) struct Outgoing {
 }
 
 impl Outgoing {
-    /// Begins a snapshot of the live copy, which holds the entry `after`, to be given in chunks of so many
-    /// bytes.
+    /// Starts a snapshot of the live copy, which has applied entry `after`. `chunk` is the chunk
+    /// size in bytes.
     pub(crate) fn new(
         export: u64,
         (live, after): (Generation, Index),
@@ -76,7 +77,7 @@ impl Outgoing {
         begun
     }
 
-    /// Begins to give a file that was handed to this node.
+    /// Starts serving a file that was uploaded to this node.
     pub(crate) fn of_upload(export: u64, upload: u64, chunk: u32, now: Time) -> Self {
         let open = CopyCall::ExportUpload { export, upload };
         Self::begin(export, Some(upload), open, chunk, now)
@@ -117,29 +118,30 @@ impl Outgoing {
         self.users.contains_key(&user)
     }
 
-    /// Whether it will do for somebody who needs this much. One that is being made will.
+    /// Whether this snapshot can serve a receiver that needs index `at_least`. True while it is
+    /// still being created.
     pub(crate) fn suits(&self, at_least: Index) -> bool {
         self.upload.is_none()
             && !self.over
             && self.made.as_ref().is_none_or(|(base, _)| base.index >= at_least)
     }
 
-    /// Whether it gives this file that was handed to the node.
+    /// Whether this donor serves the given upload.
     pub(crate) fn gives(&self, upload: u64) -> bool {
         self.upload == Some(upload) && !self.over
     }
 
-    /// The copy of which it is a snapshot.
+    /// The generation that the snapshot was taken from.
     pub(crate) fn live(&self) -> Option<Generation> {
         self.live
     }
 
-    /// Whether it is no snapshot of a copy, and has no place in the log.
+    /// Whether the file is an upload, which has no log position.
     pub(crate) fn is_upload(&self) -> bool {
         self.upload.is_some()
     }
 
-    /// Somebody wants it.
+    /// Registers a receiver, and sends it the offer or a keepalive.
     pub(crate) fn ask(&mut self, now: Time, user: User) {
         if self.hangs {
             self.refuse(user, &hanging());
@@ -175,8 +177,8 @@ impl Outgoing {
         self.steps.push_back(Step::Call(CopyCall::Read { export, at, len, known, pack }));
     }
 
-    /// A node that fetches a file of this position is still at it, though it may ask for nothing
-    /// now.
+    /// Keeps the snapshot at index `at` alive for `node`, which is still receiving but may not be
+    /// fetching right now.
     pub(crate) fn needed(&mut self, now: Time, node: NodeId, at: Index) {
         if self.made.as_ref().is_none_or(|(base, _)| base.index != at) {
             return;
@@ -187,7 +189,8 @@ impl Outgoing {
         }
     }
 
-    /// Somebody needs it no more. One that hangs stays, so that nobody else has to find out.
+    /// Removes a receiver, and closes the snapshot after the last one. A stalled snapshot stays, so
+    /// that later requests are refused immediately.
     pub(crate) fn end(&mut self, user: User) {
         self.users.remove(&user);
         if self.users.is_empty() && !self.hangs {
@@ -195,17 +198,18 @@ impl Outgoing {
         }
     }
 
-    /// The files get on with it.
+    /// Records progress in creating the snapshot.
     pub(crate) fn on_growth(&mut self, now: Time) {
         self.grown = now;
         self.hangs = false;
     }
 
-    /// The snapshot is made; `base` says what the log knows of its position.
+    /// Offers the finished snapshot to all receivers. `base` is the log's metadata for its
+    /// position, if the log still has it.
     pub(crate) fn on_made(&mut self, base: Option<Snapshot>, at: Position, bytes: u64) {
         self.hangs = false;
         let Some(base) = base else {
-            let reason = format!("its log does not know entry {}", at.index);
+            let reason = format!("the donor's log does not contain entry {}", at.index);
             self.fail(&CopyRefusal::Failed(reason));
             return;
         };
@@ -221,7 +225,7 @@ impl Outgoing {
     pub(crate) fn on_answer(&mut self, answer: CopyAnswer) {
         match answer {
             CopyAnswer::Read { hash, data, .. } => {
-                // Chunks are read in the order in which they were asked for.
+                // Reads complete in request order.
                 let Some(((node, transfer), chunk)) = self.reading.pop_front() else { return };
                 if self.users.contains_key(&(node, transfer)) {
                     self.send(node, CopyMessage::Chunk { transfer, chunk, hash, data });
@@ -290,5 +294,5 @@ impl Outgoing {
 }
 
 fn hanging() -> CopyRefusal {
-    CopyRefusal::Failed(format!("its disk has not answered for {} s", HANGS.as_secs()))
+    CopyRefusal::Failed(format!("the donor's disk has not responded for {} s", HANGS.as_secs()))
 }

@@ -1,71 +1,76 @@
-//! What a copy needs, and from whom it can be had.
+//! Decides whether a copy needs a delta sync or a full sync, and chooses the donor.
 
 use crate::ids::{Index, NodeId};
 use crate::time::Time;
 
-/// What the copy of this node is.
+/// How far the local copy is behind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Need {
-    /// Every entry up to here is in it.
+    /// The last applied index.
     pub applied: Index,
-    /// What is known to be committed.
+    /// The known commit index.
     pub commit: Index,
-    /// It cannot go on from the log: a copy with at least the content at this index is needed.
+    /// If the copy cannot catch up from the log, the lowest acceptable snapshot index.
     pub full: Option<Index>,
 }
 
-/// Another copy of the same shard.
+/// Another copy of the shard, considered as a donor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Donor {
-    /// Whose.
+    /// The node that holds the copy.
     pub node: NodeId,
-    /// What it said last that it holds; `None` if it has said nothing yet.
+    /// The applied index that the node last reported, if any.
     pub applied: Option<Index>,
-    /// It is whole, as far as is known, and in reach.
+    /// Whether the node is reachable and its copy is believed to be healthy.
     pub serves: bool,
-    /// The document calls it `ONLINE`.
+    /// Whether the cluster configuration marks the copy `ONLINE`.
     pub online: bool,
-    /// The document calls it `OFFLINE`: an operator has put it out of use.
+    /// Whether an operator has set the copy `OFFLINE`.
     pub offline: bool,
-    /// It owns the shard, and has enough to do.
+    /// Whether the node owns the shard, and is therefore already busy.
     pub owns: bool,
-    /// It failed of late.
+    /// Whether the node failed recently as a donor and is still in backoff.
     pub failed: bool,
-    /// Until when it was left alone after it had failed; `None` if it has not failed since the copy is
-    /// needed.
+    /// The end of the node's latest backoff; `None` if it has not failed during this sync.
     pub rested: Option<Time>,
-    /// Transfers from it to this node that are under way.
+    /// The number of transfers in progress from that node to this one.
     pub busy: usize,
 }
 
-/// How a copy comes to hold all that is committed.
+/// How a copy catches up with the commit index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SyncPlan {
-    /// It holds it.
+    /// The copy has applied all committed entries.
     UpToDate,
-    /// It goes on from the log, after this entry.
+    /// The copy catches up from the log.
     Delta {
-        /// The last entry that is in it.
+        /// The last applied index.
         from: Index,
     },
-    /// It needs a full copy, and gets it there.
+    /// The copy needs a snapshot, and a donor is available.
     Full {
-        /// From whom.
+        /// The chosen donor.
         donor: NodeId,
-        /// What it must hold at least.
+        /// The lowest acceptable snapshot index.
         at_least: Index,
     },
-    /// It needs a full copy, and nobody can give it at the moment.
+    /// The copy needs a snapshot, but no donor is available now.
     NoDonor {
-        /// What it would have to hold at least.
+        /// The lowest acceptable snapshot index.
         at_least: Index,
     },
 }
 
-/// What is to be done for a copy. Donors serve, are not this node, and are taken in this order: one
-/// that has not failed of late, then one that has not failed at all, or longest ago (or the last in
-/// order would never be asked where many refuse), one that is in use, one that is `ONLINE`, not the owner
-/// if another serves, the one from which least is under way, the most advanced.
+/// Plans the sync of a copy. `donors` must not include this node.
+///
+/// Among the usable donors that are not in backoff, the preference is, in order:
+///
+/// 1. never failed, or failed longest ago, so that every donor is tried even if many refuse;
+/// 2. not `OFFLINE`;
+/// 3. `ONLINE`;
+/// 4. not the owner;
+/// 5. fewest transfers in progress;
+/// 6. highest applied index.
 #[must_use]
 pub fn plan_sync(need: Need, donors: &[Donor]) -> SyncPlan {
     let Some(at_least) = need.full else {
@@ -74,7 +79,8 @@ pub fn plan_sync(need: Need, donors: &[Donor]) -> SyncPlan {
             false => SyncPlan::Delta { from: need.applied },
         };
     };
-    // One that was behind when it last spoke may be there by now: it says so itself.
+    // A donor that last reported too low an index may have caught up. If not, it refuses the
+    // request.
     let rank = |d: &Donor| {
         let order = (d.failed, d.rested, d.offline, !d.online, d.owns, d.busy);
         (order, std::cmp::Reverse(d.applied), d.node)

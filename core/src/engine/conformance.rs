@@ -1,8 +1,8 @@
-//! What every engine promises, as a suite to be run against each: the one in memory, on which the
-//! simulator and the tests of the shard rest, and the one on SQLite.
+//! Conformance suite for [`Engine`] implementations. It runs against both the SQLite engine and the
+//! in-memory engine that the simulator and the shard tests rely on.
 //!
-//! [`cases`] are about one promise each. [`transcript`] is a random walk, told call by call: two
-//! engines that keep the promises tell the same.
+//! Each of the [`cases`] checks one guarantee. [`transcript`] records a random sequence of calls,
+//! for which conforming engines produce identical output.
 
 mod interactive;
 
@@ -19,22 +19,22 @@ use super::{
 };
 use crate::ids::{Index, Term};
 
-/// Where engines of one kind come from.
+/// Creates and restarts the engines under test.
 pub trait Bench {
-    /// The writer of a copy.
+    /// The engine type.
     type Copy: Engine;
 
-    /// A new, empty copy.
+    /// Creates an empty copy.
     fn fresh(&mut self) -> Self::Copy;
 
-    /// The same copy after the process has ended, and no power was lost.
+    /// Reopens a copy after a process crash without power loss.
     fn restart(&mut self, copy: Self::Copy) -> Self::Copy;
 
-    /// What a reader of the copy gets.
+    /// Runs a read-only transaction through a reader of the copy.
     fn query(&mut self, copy: &mut Self::Copy, transaction: &Transaction) -> (Position, Outcome);
 }
 
-/// Copies in memory.
+/// The harness for the in-memory engine.
 #[derive(Debug)]
 pub struct InMemory;
 
@@ -55,30 +55,30 @@ impl Bench for InMemory {
     }
 }
 
-/// A promise, by its name; it panics if it is not kept.
+/// A named test case, which panics on failure.
 pub type Case<B> = (&'static str, fn(&mut B));
 
-/// All of them.
+/// Returns all test cases.
 #[must_use]
 pub fn cases<B: Bench>() -> Vec<Case<B>> {
     let mut cases: Vec<Case<B>> = vec![
-        ("a failing transaction is undone alone", undone_alone::<B>),
-        ("nobody outside sees what is open", open_is_unseen::<B>),
-        ("what is rolled back leaves nothing", rolled_back::<B>),
-        ("what changes nothing leaves nothing open", nothing_open::<B>),
-        ("a commit goes on, and only what is open is committed", commits_go_on::<B>),
-        ("no call comes between execution and commit", nothing_between::<B>),
-        ("who applies ends in the content of who executed", applied_is_executed::<B>),
-        ("entries at or before the position are passed over", passed_over::<B>),
-        ("of entries that do not fit none is applied", none_of_misfits::<B>),
-        ("effects that cannot be read are named", unreadable::<B>),
-        ("a restart forgets what is open and keeps what is committed", restarted::<B>),
-        ("what does not fit an entry waits for the next or is refused", bounded::<B>),
-        ("a caretaker changes and inserts nothing", caretaker::<B>),
-        ("a reader writes nothing and names its state", readers::<B>),
-        ("the hash is of the content and of nothing else", hashes::<B>),
-        ("notes come and go with the entries that they came with", noted::<B>),
-        ("a transaction of nothing does nothing, and works", empty::<B>),
+        ("a failed transaction is rolled back alone", undone_alone::<B>),
+        ("uncommitted changes are invisible", open_is_unseen::<B>),
+        ("rollback leaves no trace", rolled_back::<B>),
+        ("a batch without changes leaves no transaction open", nothing_open::<B>),
+        ("commit requires an open transaction and a higher position", commits_go_on::<B>),
+        ("no call is allowed between execute and commit", nothing_between::<B>),
+        ("apply and execute produce the same content", applied_is_executed::<B>),
+        ("entries at or before the position are skipped", passed_over::<B>),
+        ("a conflict aborts the whole batch of entries", none_of_misfits::<B>),
+        ("undecodable effects are reported with their position", unreadable::<B>),
+        ("a restart keeps only committed changes", restarted::<B>),
+        ("oversized effects are deferred or rejected", bounded::<B>),
+        ("a caretaker may update but not insert", caretaker::<B>),
+        ("a reader cannot write and reports its position", readers::<B>),
+        ("the hash depends only on the content", hashes::<B>),
+        ("metadata is committed atomically with its entry", noted::<B>),
+        ("an empty transaction succeeds without effects", empty::<B>),
     ];
     cases.extend(interactive::cases());
     cases
@@ -131,7 +131,7 @@ fn execute(copy: &mut impl Engine, batch: &[Transaction]) -> Executed {
     done(copy.execute(batch, &SqlLimits::default()))
 }
 
-/// One transaction as one entry.
+/// Executes and commits one transaction as the entry at `index`.
 fn write(copy: &mut impl Engine, index: u64, transaction: Transaction) -> Effect {
     let executed = execute(copy, &[transaction]);
     rows(&executed.outcomes[0]);
@@ -139,7 +139,7 @@ fn write(copy: &mut impl Engine, index: u64, transaction: Transaction) -> Effect
     Effect { at: at(index), effects: executed.effects }
 }
 
-/// A copy with a table, of two rows.
+/// Returns a copy that has one table with two rows, and the entries that built it.
 fn filled<B: Bench>(bench: &mut B) -> (B::Copy, Vec<Effect>) {
     let mut copy = bench.fresh();
     let transactions = [create(), insert(1, 10), insert(2, 20)];
@@ -164,7 +164,7 @@ fn undone_alone<B: Bench>(bench: &mut B) {
     rows(&outcomes[0]);
     let error = outcomes[1].as_ref().err();
     assert_eq!(error.map(|e| (e.kind, e.statement)), Some((SqlErrorKind::Constraint, 1)));
-    assert_eq!(rows(&outcomes[2])[0].affected, 1, "it sees those before it");
+    assert_eq!(rows(&outcomes[2])[0].affected, 1, "a transaction must see the earlier ones");
     done(copy.commit(at(4), &[]));
     assert_eq!(content(bench, &mut copy), [(1, 10), (2, 20), (3, 31)]);
 }
@@ -213,7 +213,7 @@ fn commits_go_on<B: Bench>(bench: &mut B) {
     for index in [0, 2, 3] {
         misused(copy.commit(at(index), &[]));
     }
-    // Entries without content lie in between.
+    // Positions may skip entries that have no effects.
     done(copy.commit(at(9), &[]));
     assert_eq!(copy.position(), at(9));
     assert_eq!(done(copy.sync()), at(9));
@@ -257,7 +257,7 @@ fn applied_is_executed<B: Bench>(bench: &mut B) {
     done(together.apply(&log, &[]));
     assert_eq!(done(together.content_hash()), done(copy.content_hash()));
     assert_eq!(together.position(), copy.position());
-    // Whoever applied goes on as the owner, and the other way round.
+    // Swap roles: the copy that applied now executes, and vice versa.
     let effect = write(&mut together, 30, insert(2, 2));
     done(copy.apply(&[effect], &[]));
     assert_eq!(done(together.content_hash()), done(copy.content_hash()));
@@ -277,7 +277,7 @@ fn none_of_misfits<B: Bench>(bench: &mut B) {
     done(other.apply(&log, &[]));
     let first = write(&mut copy, 4, insert(3, 30));
     let second = write(&mut copy, 5, add(1, 1));
-    // The other has gone another way, under the same index.
+    // Make the second copy diverge at index 4.
     write(&mut other, 4, add(1, 2));
     let mut fits = first;
     fits.at = at(5);
@@ -322,7 +322,7 @@ fn bounded<B: Bench>(bench: &mut B) {
     };
     let limits = SqlLimits { effect_bytes: 15_000, ..SqlLimits::default() };
     let executed = done(copy.execute(&[large(3), large(4), large(5)], &limits));
-    assert_eq!(executed.outcomes.len(), 1, "the others are for the next call");
+    assert_eq!(executed.outcomes.len(), 1, "the rest must be left for the next call");
     done(copy.commit(at(4), &[]));
     let limits = SqlLimits { effect_bytes: 5_000, ..SqlLimits::default() };
     let executed = done(copy.execute(&[large(4), insert(5, 5)], &limits));
@@ -335,7 +335,7 @@ fn bounded<B: Bench>(bench: &mut B) {
     assert!(keys.eq([1, 2, 3, 5].map(Value::Integer)));
     let limits = SqlLimits { batch_ms: 0, ..SqlLimits::default() };
     let executed = done(copy.execute(&[insert(6, 6), insert(7, 7)], &limits));
-    assert_eq!(executed.outcomes.len(), 1, "the first runs however little time there is");
+    assert_eq!(executed.outcomes.len(), 1, "the first transaction must always run");
     rows(&executed.outcomes[0]);
     done(copy.rollback());
 }
@@ -374,12 +374,12 @@ fn noted<B: Bench>(bench: &mut B) {
     write(&mut copy, 1, create());
     let hash = done(copy.content_hash());
     let largest = u64::MAX >> 1;
-    // With an entry that changes nothing.
+    // Metadata can accompany an entry that has no effects.
     let nothing = |index| Effect { at: at(index), effects: Bytes::new() };
     done(copy.apply(&[nothing(2)], &[note(7, b"a"), note(largest, b"b"), note(8, b"c")]));
     assert_eq!(done(copy.notes()), [note(7, b"a"), note(8, b"c"), note(largest, b"b")]);
-    assert_eq!(done(copy.content_hash()).hash, hash.hash, "no statement sees them");
-    // With what was executed, and not with what was rolled back or passed over.
+    assert_eq!(done(copy.content_hash()).hash, hash.hash, "metadata must not affect the hash");
+    // Metadata is stored by a commit, but not by a skipped or failed entry.
     execute(&mut copy, &[insert(1, 1)]);
     done(copy.rollback());
     execute(&mut copy, &[insert(1, 1)]);
@@ -391,7 +391,7 @@ fn noted<B: Bench>(bench: &mut B) {
     assert!(copy.apply(&[misfit], &[note(7, b"f")]).is_err());
     let mut copy = bench.restart(copy);
     assert_eq!(done(copy.notes()), held);
-    // What is not there may be taken away.
+    // Deleting a missing key is allowed.
     done(copy.apply(&[nothing(4)], &[note(99, b""), note(7, b"")]));
     assert_eq!(done(copy.notes()), [note(largest, b"b")]);
 }
@@ -414,7 +414,7 @@ fn hashes<B: Bench>(bench: &mut B) {
     let back = done(copy.content_hash());
     assert_ne!(changed.hash, before.hash);
     assert_eq!(back.hash, before.hash);
-    // However it came about.
+    // The same content has the same hash, regardless of its history.
     let mut other = bench.fresh();
     write(&mut other, 1, create());
     write(&mut other, 2, insert(2, 20));
@@ -422,8 +422,8 @@ fn hashes<B: Bench>(bench: &mut B) {
     assert_eq!(done(other.content_hash()).hash, before.hash);
 }
 
-/// What `steps` calls drawn from `seed` answer, a line each. A second copy applies all that is
-/// committed, and must hold the same.
+/// Runs `steps` random batches generated from `seed`, and returns one line of results for each.
+/// Also checks that a second copy, which applies the committed effects, has the same content.
 pub fn transcript<B: Bench>(bench: &mut B, seed: u64, steps: u64) -> Vec<String> {
     let mut dice = ChaCha8Rng::seed_from_u64(seed);
     let (mut copy, log) = filled(bench);
@@ -434,7 +434,7 @@ pub fn transcript<B: Bench>(bench: &mut B, seed: u64, steps: u64) -> Vec<String>
         let mut line = String::new();
         let tell = |line: &mut String, what: &dyn std::fmt::Debug| {
             if write!(line, "{what:?} ").is_err() {
-                unreachable!("memory is written");
+                unreachable!("writing to a String cannot fail");
             }
         };
         let count = usize::try_from(dice.next_u32() % 4 + 1).unwrap_or(1);
@@ -480,12 +480,12 @@ pub fn transcript<B: Bench>(bench: &mut B, seed: u64, steps: u64) -> Vec<String>
     told
 }
 
-/// What a transaction answers; types of columns are SQLite's alone.
+/// The comparable part of a result. Column types are omitted, because only SQLite reports them.
 fn brief_of(rows: &Rows) -> (Vec<Vec<Value>>, u64, Option<i64>) {
     (rows.rows.clone(), rows.affected, rows.last_insert_rowid)
 }
 
-/// Some statements over a few keys.
+/// Generates a random transaction over a small key space.
 fn drawn(dice: &mut ChaCha8Rng) -> Transaction {
     let count = dice.next_u32() % 3 + 1;
     let statements = (0..count).flat_map(|_| {

@@ -1,12 +1,15 @@
-//! An engine in memory, for tests and for the simulator: it knows a handful of statements, the same
-//! that SQLite knows, and fails when it is told to.
+//! An in-memory engine with fault injection, for tests and the simulator.
 //!
-//! `CREATE TABLE t (k INTEGER PRIMARY KEY, v)` · `DROP TABLE t` · `INSERT INTO t (k, v) VALUES (?, ?)`,
-//! also `INSERT OR REPLACE`, `INSERT OR ROLLBACK` · `UPDATE t SET v = ? WHERE k = ?`, also `v = v + ?`, also `AND v = ?` ·
-//! `DELETE FROM t WHERE k = ?` · `SELECT v FROM t WHERE k = ?` · `SELECT k, v FROM t ORDER BY k`.
+//! It supports a small subset of SQLite's statements:
 //!
-//! It changes its one state in place and remembers how to undo: what is open, and what is committed
-//! and not synced. So a call costs what it changes, however much the copy holds.
+//! * `CREATE TABLE t (k INTEGER PRIMARY KEY, v)` and `DROP TABLE t`
+//! * `INSERT [OR REPLACE | OR ROLLBACK] INTO t (k, v) VALUES (?, ?)`
+//! * `UPDATE t SET v = [v +] ? WHERE k = ? [AND v = ?]`
+//! * `DELETE FROM t WHERE k = ?`
+//! * `SELECT v FROM t WHERE k = ?` and `SELECT k, v FROM t ORDER BY k`
+//!
+//! State is modified in place, with an undo log for the open transaction and for unsynced commits.
+//! The cost of a call therefore depends on the size of its changes, not of the copy.
 
 mod interactive;
 mod sql;
@@ -25,7 +28,8 @@ use interactive::Interactive;
 
 type Tables = BTreeMap<String, BTreeMap<i64, Value>>;
 
-/// One change, as it travels. Rows go before their table does, so that each can be undone.
+/// One replicated change. A table's rows are deleted before it is dropped, so that every change is
+/// reversible.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 enum Change {
     Create(String),
@@ -33,40 +37,41 @@ enum Change {
     Row { table: String, key: i64, before: Option<Value>, after: Option<Value> },
 }
 
-/// What the shard remembers with the content.
+/// The shard's metadata records, by key.
 type Notes = BTreeMap<u64, Bytes>;
 
-/// What one commit changed, and where the copy stood before it.
+/// Undo information for one commit.
 #[derive(Clone, Debug)]
 struct Commit {
     before: Position,
     changes: Vec<Change>,
-    /// Notes that it changed, as they were.
+    /// The previous values of the metadata records that the commit changed.
     notes: Vec<(u64, Option<Bytes>)>,
 }
 
-/// A copy in memory.
+/// An in-memory copy of a shard.
 #[derive(Clone, Debug, Default)]
 pub struct Memory {
     at: Position,
-    /// With what is open.
+    /// The tables, including uncommitted changes.
     tables: Tables,
     notes: Notes,
-    /// Of all rows and tables; a sum, so that it follows each change.
+    /// The sum of the digests of all committed rows and tables, so that it can be updated
+    /// incrementally.
     sum: u128,
     open: Option<Vec<Change>>,
-    /// What is open is an interactive transaction.
+    /// Set if the open transaction is interactive.
     interactive: Option<Interactive>,
     /// Committed since the last sync, oldest first.
     unsynced: Vec<Commit>,
     /// Frozen copies that serve read snapshots.
     snapshots: BTreeMap<SnapshotKey, Memory>,
-    /// The next call but a query fails with this.
+    /// A fault to inject into the next call, other than a query.
     pub fail: Option<Fault>,
 }
 
 impl Memory {
-    /// The process has ended: what was open is gone.
+    /// Simulates a process crash, which discards the open transaction.
     pub fn kill(&mut self) {
         self.forget_open();
         self.fail = None;
@@ -88,19 +93,19 @@ impl Memory {
         self.snapshots.remove(&key).is_some()
     }
 
-    /// The power has failed: what was not synced is gone too.
+    /// Simulates a power failure, which also discards unsynced commits.
     pub fn lose_power(&mut self) {
         self.lose_power_after(0);
     }
 
-    /// The power has failed, and of what was committed since the last sync only the first `kept`
-    /// commits are left.
+    /// Simulates a power failure that only the first `kept` unsynced commits survive.
     pub fn lose_power_after(&mut self, kept: usize) {
         self.lose_after(kept);
         self.unsynced.clear();
     }
 
-    /// A sync has failed: of what it was to write only the first `kept` commits are left.
+    /// Simulates a failed sync that only the first `kept` unsynced commits survive. They remain
+    /// unsynced.
     pub fn lose_after(&mut self, kept: usize) {
         self.kill();
         while self.unsynced.len() > kept
@@ -114,7 +119,7 @@ impl Memory {
         }
     }
 
-    /// How many commits a power failure may take.
+    /// The number of commits that a power failure could lose.
     #[must_use]
     pub fn unsynced(&self) -> usize {
         self.unsynced.len()
@@ -126,13 +131,13 @@ impl Memory {
         self.open.is_some()
     }
 
-    /// What would survive a power failure.
+    /// The position that is certain to survive a power failure.
     #[must_use]
     pub fn synced_at(&self) -> Position {
         self.unsynced.first().map_or(self.at, |oldest| oldest.before)
     }
 
-    /// The committed content as one file.
+    /// Serializes the committed content.
     #[must_use]
     pub fn to_file(&self) -> Vec<u8> {
         let mut committed = self.tables.clone();
@@ -143,7 +148,8 @@ impl Memory {
         bytes.unwrap_or_else(|e| unreachable!("content always encodes: {e}"))
     }
 
-    /// A copy from such a file, durable; `None` if it is none.
+    /// Loads a durable copy from the output of [`Memory::to_file`]. Returns `None` if it is
+    /// invalid.
     #[must_use]
     pub fn from_file(bytes: &[u8]) -> Option<Self> {
         let ((at, tables, notes), rest): ((Position, Tables, Notes), &[u8]) =
@@ -158,13 +164,13 @@ impl Memory {
         rest.is_empty().then(|| Self { at, tables, notes, sum, ..Self::default() })
     }
 
-    /// What the shard remembers with the content.
+    /// The committed metadata records.
     #[must_use]
     pub fn noted(&self) -> &BTreeMap<u64, Bytes> {
         &self.notes
     }
 
-    /// The same content, durable, at another place in the log, or in another log: without the notes.
+    /// Returns a durable copy of the committed data, with its position and metadata replaced.
     #[must_use]
     pub fn placed(&self, at: Position, notes: &[Note]) -> Self {
         let mut placed = self.clone();
@@ -200,13 +206,13 @@ impl Memory {
         committed.remove(name).unwrap_or_default()
     }
 
-    /// A row of a table, with what is open.
+    /// Looks up a row, including uncommitted changes.
     #[must_use]
     pub fn row(&self, table: &str, key: i64) -> Option<&Value> {
         self.tables.get(table)?.get(&key)
     }
 
-    /// The rows of a table, with what is open; `None` if there is no such table.
+    /// The rows of a table, including uncommitted changes; `None` if the table does not exist.
     #[must_use]
     pub fn rows(&self, table: &str) -> Option<&BTreeMap<i64, Value>> {
         self.tables.get(table)
@@ -228,7 +234,7 @@ impl Memory {
         }
     }
 
-    /// Changes a row behind the back of everybody, as a disk may.
+    /// Silently corrupts a row, as a faulty disk might.
     pub fn spoil(&mut self, table: &str, key: i64) {
         let value = Value::Text("spoiled".to_owned());
         if let Some(rows) = self.tables.get_mut(table) {
@@ -239,7 +245,7 @@ impl Memory {
         }
     }
 
-    /// The hash of what is committed, as one beside the writer takes it: it does not fail.
+    /// Hashes the committed content as a concurrent reader would. Not subject to fault injection.
     #[must_use]
     pub fn hash(&self) -> ContentHash {
         let mut hash = [0; 32];
@@ -264,7 +270,7 @@ impl Memory {
         }
     }
 
-    /// What is in the tables already is committed.
+    /// Commits `changes`, which must already be applied to `tables`.
     fn conclude(&mut self, at: Position, changes: Vec<Change>, notes: &[Note]) {
         for change in &changes {
             self.sum = self.sum.wrapping_add(weight(change));
@@ -313,7 +319,7 @@ impl Engine for Memory {
         self.closed("execute")?;
         let (mut all, mut bytes, mut outcomes) = (Vec::new(), 0, Vec::new());
         for transaction in batch {
-            // It takes no time: only where there is none at all the rest is left.
+            // Execution takes no time here, so only a zero time budget cuts the batch short.
             if limits.batch_ms == 0 && !outcomes.is_empty() {
                 break;
             }
@@ -322,7 +328,7 @@ impl Engine for Memory {
             let size = if outcome.is_ok() { encode(&changes).len() } else { 0 };
             let later = outcome.is_ok() && !all.is_empty() && bytes + size > limits.effect_bytes;
             if size > limits.effect_bytes {
-                let message = "the effects are larger than an entry may be".to_owned();
+                let message = "the effects exceed the size limit of a log entry".to_owned();
                 let kind = SqlErrorKind::TooLarge;
                 let statement = transaction.statements.len();
                 outcome = Err(SqlError { kind, code: 0, message, statement });
@@ -363,10 +369,14 @@ impl Engine for Memory {
             return Err(Fault::Misuse { call: "commit", state: "a transaction is not finished" });
         }
         if at.index <= self.at.index {
-            return Err(Fault::Misuse { call: "commit", state: "the copy is further on" });
+            return Err(Fault::Misuse {
+                call: "commit",
+                state: "the copy is already at or past that position",
+            });
         }
         let open = self.open.take();
-        let changes = open.ok_or(Fault::Misuse { call: "commit", state: "nothing is open" })?;
+        let changes =
+            open.ok_or(Fault::Misuse { call: "commit", state: "no transaction is open" })?;
         self.conclude(at, changes, notes);
         Ok(())
     }
@@ -412,7 +422,7 @@ impl Reader for Memory {
         transaction: &Transaction,
         _limits: &SqlLimits,
     ) -> Result<(Position, Outcome), Fault> {
-        // What is open is taken back for as long as somebody reads.
+        // Hide uncommitted changes by reverting them for the duration of the read.
         let open = self.open.take();
         open.iter().flatten().rev().for_each(|change| revert(&mut self.tables, change));
         let mut changes = Vec::new();
@@ -420,7 +430,7 @@ impl Reader for Memory {
         changes.iter().rev().for_each(|change| revert(&mut self.tables, change));
         for change in open.iter().flatten() {
             let again = put(&mut self.tables, self.at, change);
-            assert_eq!(again, Ok(()), "nothing has changed meanwhile");
+            assert_eq!(again, Ok(()), "reapplying uncommitted changes cannot conflict");
         }
         self.open = open;
         let outcome = match outcome {
@@ -448,12 +458,12 @@ fn decode(at: Position, effects: &Bytes) -> Result<Vec<Change>, Fault> {
     postcard::from_bytes(effects).map_err(|e| Fault::Unreadable { at, reason: e.to_string() })
 }
 
-/// Applies a change that another copy made: what it found there must be here too.
+/// Applies a change from another copy, after checking that its before-image matches.
 fn put(tables: &mut Tables, at: Position, change: &Change) -> Result<(), Fault> {
     let conflict = |reason: String| Fault::Conflict { at, reason };
     match change {
         Change::Create(table) => match tables.get(table) {
-            Some(_) => Err(conflict(format!("table {table} is there already"))),
+            Some(_) => Err(conflict(format!("table {table} already exists"))),
             None => {
                 tables.insert(table.clone(), BTreeMap::new());
                 Ok(())
@@ -465,13 +475,13 @@ fn put(tables: &mut Tables, at: Position, change: &Change) -> Result<(), Fault> 
                 Ok(())
             }
             Some(_) => Err(conflict(format!("table {table} has rows"))),
-            None => Err(conflict(format!("there is no table {table}"))),
+            None => Err(conflict(format!("table {table} does not exist"))),
         },
         Change::Row { table, key, before, after } => {
             let rows = tables.get_mut(table);
-            let rows = rows.ok_or_else(|| conflict(format!("there is no table {table}")))?;
+            let rows = rows.ok_or_else(|| conflict(format!("table {table} does not exist")))?;
             if rows.get(key) != before.as_ref() {
-                return Err(conflict(format!("row {key} of {table} is another one")));
+                return Err(conflict(format!("row {key} of {table} has an unexpected value")));
             }
             set(rows, *key, after.clone());
             Ok(())
@@ -479,7 +489,7 @@ fn put(tables: &mut Tables, at: Position, change: &Change) -> Result<(), Fault> 
     }
 }
 
-/// Takes a change back that is the last one.
+/// Reverts the most recently applied change.
 fn revert(tables: &mut Tables, change: &Change) {
     match change {
         Change::Create(table) => {
@@ -496,7 +506,7 @@ fn revert(tables: &mut Tables, change: &Change) {
     }
 }
 
-/// Puts a note, or takes it away; what it was before.
+/// Sets or deletes a metadata record, and returns its previous value.
 fn put_note(notes: &mut Notes, key: u64, value: Option<Bytes>) -> Option<Bytes> {
     match value {
         Some(value) => notes.insert(key, value),
@@ -511,7 +521,7 @@ fn set(rows: &mut BTreeMap<i64, Value>, key: i64, value: Option<Value>) {
     };
 }
 
-/// What a change adds to the sum over the content.
+/// The amount by which a change alters the content checksum.
 fn weight(change: &Change) -> u128 {
     match change {
         Change::Create(table) => digest(table, None),
@@ -525,7 +535,7 @@ fn weight(change: &Change) -> u128 {
     }
 }
 
-/// Of one row, or of a table's being there: FNV-1a, twice as wide as usual.
+/// The 128-bit FNV-1a hash of one row, or of a table's existence.
 fn digest(table: &str, row: Option<(i64, &Value)>) -> u128 {
     let mut word: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     let mut add = |bytes: &[u8]| {

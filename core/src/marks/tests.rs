@@ -1,27 +1,29 @@
+//! The guard behind `reaches!`, and checks that every mark has a scripted test.
+
 use std::fs;
 use std::path::Path;
 
 use super::{Mark, take};
 
-/// Whoever drops this has been to the state.
+/// Asserts on drop that the mark was reached.
 pub(crate) struct Reaches(pub Mark);
 
 impl Drop for Reaches {
     fn drop(&mut self) {
         let reached = super::counts::REACHED.with(|reached| reached[self.0 as usize].get());
-        // A test that fails already says more than this.
+        // Do not mask the panic of a test that is already failing.
         assert!(reached > 0 || std::thread::panicking(), "{:?} was not reached", self.0);
     }
 }
 
-/// The names in `reaches!(…)` below a directory.
+/// Collects the mark names in all `reaches!` invocations under a directory.
 fn scripted(below: &Path, found: &mut Vec<String>) {
-    for entry in fs::read_dir(below).expect("the sources are there").flatten() {
+    for entry in fs::read_dir(below).expect("the source directory is readable").flatten() {
         let path = entry.path();
         if path.is_dir() {
             scripted(&path, found);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
-            let text = fs::read_to_string(&path).expect("it is text");
+            let text = fs::read_to_string(&path).expect("the source file is readable");
             for names in text.split("    reaches!(").skip(1).filter_map(|rest| rest.split_once(')'))
             {
                 found.extend(names.0.split(',').map(|name| name.trim().to_owned()));
@@ -31,16 +33,16 @@ fn scripted(below: &Path, found: &mut Vec<String>) {
 }
 
 #[test]
-fn a_scripted_test_leads_to_each_mark() {
+fn every_mark_has_a_scripted_test() {
     let mut found = Vec::new();
     scripted(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut found);
     let missed: Vec<String> = Mark::ALL.iter().map(|(mark, _)| format!("{mark:?}")).collect();
     let missed: Vec<&String> = missed.iter().filter(|mark| !found.contains(mark)).collect();
-    assert!(missed.is_empty(), "no test says that it reaches {missed:?}");
+    assert!(missed.is_empty(), "no test declares that it reaches {missed:?}");
 }
 
 #[test]
-fn names_are_different_and_counts_are_taken_once() {
+fn names_are_unique_and_take_resets_counts() {
     let mut names: Vec<&str> = Mark::ALL.iter().map(|(_, name)| *name).collect();
     names.sort_unstable();
     names.dedup();
@@ -48,6 +50,6 @@ fn names_are_different_and_counts_are_taken_once() {
     super::sometimes!(LogCut);
     super::sometimes!(names.is_empty(), MembershipCut);
     let reached = |(_, count): &(&str, u64)| *count > 0;
-    assert_eq!(take().into_iter().filter(reached).collect::<Vec<_>>(), [("log-cut", 1)]);
+    assert_eq!(take().into_iter().filter(reached).collect::<Vec<_>>(), [("log-truncated", 1)]);
     assert_eq!(take().into_iter().filter(reached).count(), 0);
 }

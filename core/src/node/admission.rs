@@ -33,7 +33,7 @@ pub(super) fn admits(cx: &View<'_>, link: LinkId, request: &Request) -> bool {
         Request::Join { dissolved_from: Some(cluster), .. } => {
             cx.document.is_some_and(|config| config.bringing.contains_key(cluster))
         }
-        // These add no member, and `may_ask` checks their sender.
+        // These requests add no member, and `may_ask` checks their sender.
         Request::Leave | Request::Change(_) | Request::Unbring { .. } => true,
         _ => false,
     }

@@ -1,4 +1,4 @@
-//! What goes into a [`crate::Node`] and what comes out.
+//! The inputs, outputs, configuration and status of a [`crate::Node`].
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,32 +29,34 @@ use crate::shard::{Answer, Call, Reply as SqlReply, ShardId, ShardLimits, SqlKin
 use crate::storage::StorageOp;
 use crate::wire::{BarrierScope, StaleReason};
 
-/// How long things take and how long they are waited for.
+/// The node's timer intervals and timeouts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Timings {
-    /// Between two heartbeats of a leader.
+    /// The interval between a leader's heartbeats.
     pub heartbeat: Duration,
-    /// The shortest time without a leader before an election.
+    /// The minimum election timeout.
     pub election_min: Duration,
-    /// The longest; each node draws anew each time.
+    /// The maximum election timeout. Each timeout is drawn at random between the minimum and this.
     pub election_max: Duration,
-    /// Without contact from any voter for this long, a server counts as unreachable.
+    /// A server that no voter has heard from for this long is considered unreachable.
     pub max_no_heartbeat: Duration,
-    /// How long a new node looks for a cluster before it may found one.
+    /// How long a new node searches for a cluster before it may bootstrap one.
     pub found_wait: Duration,
-    /// How long it waits for a smaller node id to found, before it looks again.
+    /// How long a new node waits for a peer with a smaller id to bootstrap first.
     pub defer_wait: Duration,
-    /// Between two announcements while seeking.
+    /// The multicast announcement interval while searching for a cluster.
     pub announce_seeking: Duration,
-    /// Between two announcements of a member.
+    /// The multicast announcement interval of a member.
     pub announce_member: Duration,
-    /// Between two attempts to reach a peer; doubles up to eight times this.
+    /// The initial redial backoff. It doubles up to eight times this value.
     pub redial: Duration,
-    /// Between two attempts to join, and the time after which a request counts as unanswered.
+    /// The retry interval for joins and other coordinator requests. Request timeouts are multiples
+    /// of it.
     pub retry: Duration,
-    /// How long a graceful stop may take before the node stops anyway.
+    /// The timeout for a graceful shutdown, after which the node stops anyway.
     pub leave: Duration,
-    /// After a silence of the adapter longer than this the node was paused: its suspicions are void.
+    /// If a timer fires later than this, the node assumes that its process was paused and does not
+    /// count the delay against its peers.
     pub pause: Duration,
 }
 
@@ -77,10 +79,10 @@ impl Default for Timings {
     }
 }
 
-/// What a node is told once, at its start.
+/// The settings that a node is started with.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// The name it wants; `None`: the one it had, or `node-` and the start of its id.
+    /// The server name. `None` keeps the previous name, or uses `node-` and the short node id.
     pub name: Option<String>,
     /// The group name.
     pub group: String,
@@ -88,36 +90,36 @@ pub struct NodeConfig {
     pub default_password: bool,
     /// Shared with members on the same host, so that local clients can fail over to them.
     pub local_access: Option<LocalAccess>,
-    /// Where it is reached, as far as is known; [`Input::Moved`] replaces them.
+    /// The advertised addresses; [`Input::Moved`] replaces them.
     pub addresses: Addresses,
-    /// Whether others are to look for it where its announcements come from: that address works between
-    /// the two, which cannot be said of one that was chosen among several without knowing them. `false`
-    /// where an operator has chosen the address.
+    /// Whether peers should dial the source IP of this node's announcements instead of the
+    /// advertised IP. The source IP is known to work between the two hosts, unlike one picked from
+    /// several interfaces. `false` if an operator chose the address.
     pub found_where_heard: bool,
-    /// Addresses that may be other nodes (the TCP/IP member list); [`Input::Seeds`] replaces them.
+    /// Addresses of possible peers (the TCP/IP member list); [`Input::Seeds`] replaces them.
     pub seeds: Vec<SocketAddr>,
     /// The sources of `seeds` and their state; [`Input::Seeds`] replaces them.
     pub seed_sources: Vec<SeedSource>,
-    /// Whether to send announcements and heed those of others.
+    /// Whether to send and process multicast announcements.
     pub multicast: bool,
-    /// Cluster-wide defaults, used if this node founds.
+    /// Cluster-wide defaults, used if this node bootstraps the cluster.
     pub defaults: Defaults,
-    /// All durations.
+    /// Timer intervals and timeouts.
     pub timings: Timings,
-    /// How much of a log is sent and kept at a time.
+    /// Raft limits on replication and log retention.
     pub limits: Limits,
-    /// What its copies of shards take at a time; `None`: the adapter carries no engines, and the
-    /// node holds no copies.
+    /// Resource limits for local shard copies. `None` if the adapter has no SQL engine, so the node
+    /// holds no copies.
     pub shards: Option<ShardLimits>,
-    /// What it speaks: [`Protocol::NEWEST`], unless it is to behave as an older release does.
+    /// The protocol version: [`Protocol::NEWEST`], unless the node emulates an older release.
     pub protocol: Protocol,
     /// The SQLite version that its engines use.
     pub sqlite_version: SqliteVersion,
-    /// Where it is to bring the databases of the node that it follows, if it does
-    /// ([`StopReason::Dissolved`]): another cluster may keep names for it of a time when it had fewer. With
-    /// `None` it goes to any.
+    /// The cluster into which this node imports its databases after its former cluster dissolved
+    /// ([`StopReason::Dissolved`]). Another cluster may hold an outdated reservation for fewer
+    /// databases and must not be joined. `None` allows any cluster.
     pub brings_to: Option<ClusterId>,
-    /// How it joins a cluster.
+    /// Options for joining a cluster.
     pub join: JoinOptions,
 }
 
@@ -154,24 +156,24 @@ pub struct ArchivedShard {
     pub generation: Generation,
 }
 
-/// A transaction for a shard of a database.
+/// A SQL request for one shard of a database.
 #[derive(Clone, PartialEq, Debug)]
 pub struct SqlRequest {
     /// The name of the database.
     pub database: String,
-    /// The shard; `None`: `main`.
+    /// The shard name; `None` means `main`.
     pub shard: Option<String>,
-    /// What to run.
+    /// The statements to run.
     pub transaction: Transaction,
-    /// Whether it may write, or what it must have seen.
+    /// The kind of request, including the consistency level of a read.
     pub kind: SqlKind,
-    /// How long the answer is waited for. What is being run by then goes on to its end, which comes when a
-    /// transaction has taken as long as it may.
+    /// How long to wait for the reply. A transaction that is already executing then continues, up
+    /// to the transaction time limit.
     pub timeout: Duration,
 }
 
 impl SqlRequest {
-    /// Has an interactive transaction go back, whatever of it still waits.
+    /// A request that rolls back an interactive transaction, even if it has pending steps.
     #[must_use]
     pub fn abandon(
         transaction: TransactionId,
@@ -184,66 +186,67 @@ impl SqlRequest {
     }
 }
 
-/// One thing that happened.
+/// An event that the adapter passes to [`crate::Node::handle`].
 #[derive(Clone, Debug)]
 pub enum Input {
     /// [`crate::Node::next_timeout`] has passed.
     Timer,
-    /// A datagram came.
+    /// A multicast datagram arrived.
     Datagram {
-        /// From where.
+        /// The sender's address.
         from: SocketAddr,
-        /// What it holds.
+        /// The payload.
         bytes: Bytes,
     },
-    /// A link is open and both ends have proven that they know group, password and settings.
+    /// A link is open, and the handshake proved that group, password and encryption settings match.
     LinkUp {
-        /// Its name.
+        /// The new link.
         link: LinkId,
-        /// Whom it leads to, proven by the handshake.
+        /// The peer's id, authenticated by the handshake.
         peer: NodeId,
         /// The address that was dialled; `None` if the peer dialled.
         dialed: Option<SocketAddr>,
         /// Whether the peer runs on this host, judging by the connection's two addresses.
         same_host: bool,
     },
-    /// A link is gone. Everything sent and not received is lost.
+    /// A link closed. Packets in flight on it are lost.
     LinkDown {
-        /// Which.
+        /// The closed link.
         link: LinkId,
     },
-    /// An [`Output::Dial`] came to nothing.
+    /// An [`Output::Dial`] failed.
     DialFailed {
-        /// What was dialled.
+        /// The dialled address.
         addr: SocketAddr,
-        /// Why.
+        /// The cause.
         error: DialError,
     },
-    /// A peer dialled this node and could not prove that it knows group, password and settings.
+    /// An inbound connection failed the handshake: group, password or encryption settings differ.
     PeerRefused {
-        /// From where it came.
+        /// The peer's address.
         from: SocketAddr,
     },
-    /// One packet from a link, whole and decrypted.
+    /// A complete, decrypted packet arrived.
     Packet {
-        /// Which link.
+        /// The link that it arrived on.
         link: LinkId,
-        /// Its bytes.
+        /// The encoded packet.
         bytes: Bytes,
     },
-    /// A batch of operations is durable. Comes in the order of the batches.
+    /// An [`Output::Persist`] batch is durable. Batches complete in order.
     Persisted {
-        /// Which.
+        /// The batch id.
         id: PersistId,
     },
-    /// The disk is full, a sync failed or the like: nothing more will become durable.
+    /// Storage failed permanently, for example because the disk is full or an fsync failed. No
+    /// further batch will complete.
     StorageFailed {
-        /// What the system said.
+        /// The operating system's error message.
         reason: String,
     },
-    /// This node is reached elsewhere from now on: an interface has got its address, or another one.
+    /// The node's advertised addresses changed, for example because an interface got a new IP.
     Moved {
-        /// Where.
+        /// The new addresses.
         addresses: Addresses,
     },
     /// The result of a discovery source has changed.
@@ -255,101 +258,102 @@ pub enum Input {
         /// The addresses from `--join` alone: the new [`JoinOptions::targets`].
         join_targets: Vec<SocketAddr>,
     },
-    /// Somebody wants a transaction run; answered once by [`Output::SqlReply`].
+    /// A client's SQL request. It gets exactly one [`Output::SqlReply`].
     Sql {
-        /// To be repeated in the reply; never used twice in one run.
+        /// Echoed in the reply. Must be unique within the process lifetime.
         id: CommandId,
-        /// What is wanted.
+        /// The request.
         request: SqlRequest,
     },
-    /// The engine of a copy has answered an [`Output::Engine`].
+    /// The result of an [`Output::Engine`] call.
     Engine {
-        /// Whose copy.
+        /// The shard's log.
         log: LogId,
-        /// Of the call.
+        /// The epoch of the call.
         epoch: u64,
-        /// The answer.
+        /// The result.
         answer: Answer,
     },
-    /// The answer to an [`Output::ReadLog`].
+    /// The result of an [`Output::ReadLog`].
     LogRead {
-        /// Which log.
+        /// The log that was read.
         log: LogId,
-        /// Of the question.
+        /// The id of the read.
         id: ReadId,
-        /// Those entries that are there, from the first on; or one of them cannot be read.
+        /// The available entries, starting at the first requested index, or the entry that is
+        /// unreadable.
         result: Result<Vec<Entry>, Unreadable>,
     },
-    /// The files of a copy have answered.
+    /// The result of an [`Output::Copy`] file operation.
     Copy {
-        /// Whose copy.
+        /// The shard's log.
         log: LogId,
-        /// What they say.
+        /// The result.
         answer: CopyAnswer,
     },
-    /// What went over the links: the answer to [`Output::CountTraffic`].
+    /// The result of [`Output::CountTraffic`].
     Traffic {
-        /// By the node at the other end.
+        /// Traffic counters per peer.
         traffic: Vec<(NodeId, Traffic)>,
     },
-    /// An operator wants something; answered once by [`Output::Reply`].
+    /// An operator command. It gets exactly one [`Output::Reply`].
     Command {
-        /// To be repeated in the reply.
+        /// Echoed in the reply.
         id: CommandId,
-        /// What.
+        /// The command.
         command: Command,
     },
 }
 
-/// Why a dialled peer was not reached.
+/// Why a dial failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DialError {
-    /// Nobody there, or no answer in time.
+    /// The connection failed or timed out.
     Unreachable,
-    /// Somebody is there who refused, or was refused: group, password or encryption differ.
+    /// The handshake failed: group, password or encryption settings differ.
     Refused,
-    /// The dialled node was this one.
+    /// The address leads to this node itself.
     Myself,
 }
 
-/// What an operator can ask of a node.
+/// An operator command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Command {
-    /// Leave in good order, then stop.
+    /// Shut down gracefully.
     Stop,
-    /// Take a server out of the configuration.
+    /// Remove a server from the cluster.
     RemoveServer {
-        /// Its name or id.
+        /// The server's name or id.
         server: String,
     },
-    /// Make it a master or a replica.
+    /// Make a server a master or a replica.
     SetRole {
-        /// Its name or id.
+        /// The server's name or id.
         server: String,
         /// The new role.
         role: Role,
     },
-    /// Register it as static or dynamic.
+    /// Register a server as static or dynamic.
     SetRegistration {
-        /// Its name or id.
+        /// The server's name or id.
         server: String,
         /// The new registration.
         registration: Registration,
     },
-    /// Bring this node's copies of a database up to date, and say how each comes to be.
+    /// Bring this node's copies of a database up to date, and report the method used for each.
     Sync {
         /// The database.
         database: String,
-        /// One shard of it; `None`: all that have a copy here.
+        /// A single shard, or `None` for all shards of the database.
         shard: Option<String>,
-        /// By a whole copy of another server's, even where the log would do.
+        /// Use a full sync even if replaying the log would suffice.
         full: bool,
-        /// With `full`: even if the copy is online and holds everything.
+        /// With `full`: resync even a copy that is online and up to date.
         force: bool,
     },
-    /// Tell what every server has measured, and which did not answer. Changes nothing.
+    /// Collect statistics from every server. Read-only.
     Measure {
-        /// How long the servers are waited for.
+        /// How long to wait for the servers to respond.
         timeout: Duration,
     },
     /// Wait until a committed change is usable on every reachable server. Changes nothing.
@@ -368,54 +372,56 @@ pub enum Command {
         /// The cluster that remains.
         into: ClusterId,
     },
-    /// Any change of the document (the simulator's operators, and later commands).
+    /// Propose a change to the cluster configuration.
     Change(ConfigCommand),
 }
 
-/// How a copy comes to hold everything, as the answer to [`Command::Sync`].
+/// How a copy is being brought up to date, in reply to [`Command::Sync`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "how", rename_all = "kebab-case")]
 pub enum SyncStart {
-    /// It holds everything that is known to be committed.
+    /// The copy has applied every entry known to be committed.
     UpToDate,
-    /// It goes on from the log.
+    /// Delta sync: the copy catches up from the log.
     Delta {
-        /// The last entry that it holds.
+        /// The last applied index.
         from: u64,
-        /// The last that is known to be committed.
+        /// The last index known to be committed.
         to: u64,
     },
-    /// A whole copy is fetched, as soon as a server can give one.
+    /// Full sync: a snapshot is transferred as soon as a donor is available.
     Full {
-        /// The copy in whose place it comes, if that one is in order: it stays the live one until then.
+        /// The generation of the healthy copy being replaced, if any. It stays live until the
+        /// transfer completes.
         replaces: Option<Generation>,
     },
-    /// It was not copied for itself (`autoDeploy` is off); it has been asked for now.
+    /// The copy was never deployed because `autoDeploy` is off. Deployment has now been requested.
     Asked,
-    /// A whole copy was wanted in the place of one in order, and no other server in reach has one.
+    /// A full sync of a healthy copy was requested, but no donor is reachable.
     NobodyElse,
-    /// An operator has put it out of use.
+    /// An operator has taken the copy offline.
     Offline,
-    /// This node has no place in the shard.
+    /// The shard is not placed on this node.
     NotHere,
 }
 
-/// The answer to a [`Command`].
+/// The reply to a [`Command`].
 #[derive(Clone, PartialEq, Debug)]
 pub enum Reply {
-    /// Committed; the document now has this version.
+    /// The command succeeded.
     Done {
-        /// The version.
+        /// A configuration version that includes the change.
         version: ConfigVersion,
     },
-    /// To [`Command::Sync`]: how the copies come to be up to date, by shard.
+    /// The result of [`Command::Sync`].
     Syncing {
-        /// Each shard, by name.
+        /// The sync method for each shard name.
         shards: Vec<(String, SyncStart)>,
     },
-    /// To [`Command::Measure`]: what each server has measured, this node included.
+    /// The result of [`Command::Measure`].
     Measured {
-        /// By server; at most [`Configuration::SERVERS_MAX`] and this node.
+        /// The statistics of each server, including this node. At most
+        /// [`Configuration::SERVERS_MAX`] + 1 entries.
         servers: Vec<(NodeId, Result<Measures, NoMeasures>)>,
     },
     /// The result of [`Command::Barrier`].
@@ -423,51 +429,51 @@ pub enum Reply {
         /// The reachable servers that were not ready at the timeout; empty on success.
         pending: Vec<NodeId>,
     },
-    /// Not done.
+    /// The command failed.
     Failed(CommandError),
 }
 
-/// Why a command was not done.
+/// Why a command failed.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum CommandError {
-    /// The cluster refused.
+    /// The cluster rejected the command.
     #[error(transparent)]
     Refused(#[from] Rejection),
     /// A merge could not start or was cancelled.
     #[error("clusters were not merged and no database was archived: {0}")]
     Merge(#[from] MergeError),
-    /// Nobody can decide at the moment.
+    /// The configuration log has no leader. Nothing was changed.
     #[error("no quorum: {0}")]
     NoQuorum(NoQuorum),
-    /// The node is not, or not yet, part of a cluster.
-    #[error("this node is not part of a cluster yet: {state}")]
+    /// The node is not a cluster member.
+    #[error("this node is not a cluster member yet (state: {state})")]
     NotMember {
-        /// What it is doing.
+        /// The node's current state.
         state: State,
     },
-    /// Sent, and no answer in time: it may have been done or not.
+    /// The command timed out and may or may not have been applied.
     #[error(
-        "no answer in time: it may have been done; look with `quorate status` before trying again"
+        "the command timed out and may have been applied; check `quorate status` before retrying"
     )]
     OutcomeUnknown,
-    /// Too many commands wait already.
-    #[error("too many commands are waiting; try again later")]
+    /// Too many commands are pending.
+    #[error("too many commands are pending; try again later")]
     Busy,
-    /// The node is stopping.
-    #[error("this node is stopping")]
+    /// The node is shutting down.
+    #[error("this node is shutting down")]
     Stopping,
 }
 
-/// Who would have to be there for a decision.
+/// Describes the voters that the configuration log lacks for a quorum.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NoQuorum {
-    /// The voters that are not reached, by name.
+    /// The names of the unreachable voters.
     pub missing: Vec<String>,
-    /// The tie-breaker among them, if its return alone would do.
+    /// The tie-breaker, if it is unreachable and its return alone would restore the quorum.
     pub tie_breaker: Option<String>,
-    /// How many voters there are in all.
+    /// The total number of voters.
     pub voters: u32,
-    /// The way out if they cannot return; `None` during an ordinary election.
+    /// How to recover if the voters cannot return; `None` during an ordinary election.
     #[serde(default)]
     pub advice: Option<Box<RecoveryAdvice>>,
 }
@@ -475,7 +481,7 @@ pub struct NoQuorum {
 impl core::fmt::Display for NoQuorum {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         if self.missing.is_empty() {
-            return write!(f, "an election among {} voters is under way", self.voters);
+            return write!(f, "an election among {} voters is in progress", self.voters);
         }
         let missing = self.missing.join(", ");
         write!(f, "{} of {} voters are missing: {missing}", self.missing.len(), self.voters)?;
@@ -489,23 +495,23 @@ impl core::fmt::Display for NoQuorum {
     }
 }
 
-/// Where a node is in its life.
+/// A node's lifecycle state.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
-    /// Looks for others.
+    /// Searching for a cluster.
     Discovering,
-    /// Writes the first entry of a new cluster.
+    /// Bootstrapping: persisting the first log entries of a new cluster.
     Founding,
-    /// Has found a cluster and asks to be let in.
+    /// Found a cluster and is requesting to join it.
     Joining,
-    /// Was a member before its restart and has not been acknowledged by one since.
+    /// Restarted as a member; the coordinator has not confirmed the membership yet.
     Returning,
-    /// Takes part.
+    /// An active member of the cluster.
     Member,
-    /// Stops in good order.
+    /// Shutting down gracefully.
     Leaving,
-    /// Has stopped.
+    /// Stopped.
     Left,
 }
 
@@ -523,216 +529,225 @@ impl core::fmt::Display for State {
     }
 }
 
-/// What the adapter is to do. Outputs of one input are carried out in their order.
+/// An action for the adapter. The outputs of one input must be executed in order.
 #[derive(Clone, Debug)]
 pub enum Output {
-    /// Make these durable, in order, and say [`Input::Persisted`].
+    /// Write a batch durably, then send [`Input::Persisted`].
     Persist {
-        /// To be repeated.
+        /// Echoed in [`Input::Persisted`].
         id: PersistId,
-        /// In order.
+        /// The operations, to be applied in order.
         ops: Vec<StorageOp>,
     },
-    /// Send to the multicast group.
+    /// Send a datagram to the multicast group.
     Datagram {
-        /// What.
+        /// The payload.
         bytes: Bytes,
     },
-    /// Open a link to that address: [`Input::LinkUp`] or [`Input::DialFailed`] follows.
+    /// Connect to a peer, then send [`Input::LinkUp`] or [`Input::DialFailed`].
     Dial {
-        /// Where.
+        /// The address to dial.
         addr: SocketAddr,
     },
     /// Close a link. No [`Input::LinkDown`] follows.
     Close {
-        /// Which.
+        /// The link to close.
         link: LinkId,
     },
-    /// Send on a link; in order, or the link goes down. What [may wait](crate::wire::PacketKind::may_wait) keeps its
-    /// order among its like, and may be overtaken by all else.
+    /// Send a packet. Packets must arrive in order or the link must close.
+    /// [Low-priority](crate::wire::PacketKind::may_wait) packets stay ordered among themselves, but
+    /// other packets may overtake them.
     Packet {
-        /// Which.
+        /// The link to send on.
         link: LinkId,
-        /// What.
+        /// The encoded packet.
         bytes: Bytes,
     },
-    /// Answer a command.
+    /// Reply to an [`Input::Command`].
     Reply {
-        /// Which.
+        /// The command's id.
         id: CommandId,
-        /// What to say.
+        /// The reply.
         reply: Reply,
     },
-    /// Answer a transaction.
+    /// Reply to an [`Input::Sql`].
     SqlReply {
-        /// Which.
+        /// The request's id.
         id: CommandId,
-        /// What came of it.
+        /// The reply.
         reply: SqlReply,
-        /// The shard that was asked; `None`: nobody was, or the cluster is another one by now.
+        /// The shard that the request was for. `None` if the request was rejected before routing,
+        /// or the node now belongs to another cluster.
         of: Option<ShardId>,
     },
-    /// A call to the engine of a copy: [`Input::Engine`] follows, see [`CallKind`].
+    /// Call a copy's SQL engine. [`CallKind`] says which calls are followed by an
+    /// [`Input::Engine`].
     ///
     /// [`CallKind`]: crate::shard::CallKind
     Engine {
-        /// Whose copy.
+        /// The shard's log.
         log: LogId,
-        /// What to do.
+        /// The call.
         call: Call,
     },
-    /// Read entries of a log back from the store: [`Input::LogRead`] follows, always.
+    /// Read log entries from storage, then always send [`Input::LogRead`].
     ReadLog {
-        /// Which log.
+        /// The log to read.
         log: LogId,
-        /// Which entries.
+        /// The range of entries.
         read: LogRead,
     },
-    /// The copy is not this node's any more, for its database was dropped: close its engine.
+    /// Close the engine of a copy whose shard was dropped.
     CloseEngine {
-        /// Whose copy.
+        /// The shard's log.
         log: LogId,
     },
-    /// The files of a copy are to do something: [`Input::Copy`] follows, see [`CopyCall`].
+    /// Run a file operation on a copy. [`CopyCall`] says which are followed by an [`Input::Copy`].
     Copy {
-        /// Whose copy.
+        /// The shard's log.
         log: LogId,
-        /// What to do.
+        /// The operation.
         call: CopyCall,
     },
-    /// Somebody wants to know what went over the links: [`Input::Traffic`] follows, always.
+    /// Read the traffic counters of all links, then always send [`Input::Traffic`].
     CountTraffic,
-    /// Something that people and clients want to know.
+    /// An event for logs and clients.
     Event(Event),
-    /// The node has ended; it emits nothing more. Its directory may be reused as `StopReason` says.
+    /// The node has stopped and emits nothing more. The reason says whether its data directory can
+    /// be reused.
     Stop(StopReason),
 }
 
-/// Why a node has ended.
+/// Why a node stopped.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum StopReason {
-    /// It left in good order.
-    #[error("left in good order")]
+    /// Graceful shutdown completed.
+    #[error("shut down gracefully")]
     Left,
-    /// Asked to stop, it could not hand over in time (no quorum) and stopped anyway.
-    #[error("stopped without a quorum to take leave of; the others will find it away")]
+    /// Graceful shutdown could not hand over in time, usually for lack of a quorum.
+    #[error(
+        "stopped without a graceful handover because there was no quorum; the other servers will \
+         detect that this one is down"
+    )]
     LeftUnheard,
-    /// The directory is an old copy, or a second one: it may return only with a new id.
+    /// The data directory is an outdated backup or a clone. The node can rejoin only with a new id.
     #[error("StaleDisk: {0}")]
     StaleDisk(StaleReason),
-    /// The others have forgotten what was committed, and is here: their directories were put back. This one may be
-    /// the only one that holds it, and must not be given up.
+    /// The other servers have lost an entry that is committed here, because their data directories
+    /// were rolled back. This directory may hold the only copy of the entry and must be kept.
     #[error(
-        "entry {} of log {} is committed here, and the others have another one in its place: they have forgotten \
-         it, as directories do that are put back",
+        "entry {} of log {} is committed on this server, but the other servers have a different \
+         entry at that index; their data directories were probably restored from a backup. Keep \
+         this data directory: it may hold the only copy of committed data",
         .index.0, .log.0
     )]
     ForgottenByOthers {
         /// The log.
         log: LogId,
-        /// The first such entry.
+        /// The index of the first conflicting entry.
         index: Index,
     },
-    /// Its cluster has dissolved. The directory is to be moved aside, nothing deleted; a new node
-    /// with a new id joins the other cluster.
-    #[error("its cluster {from} has dissolved into {into}")]
+    /// The cluster dissolved into another. The adapter must archive the data directory, deleting
+    /// nothing, and start a node with a new id that joins the other cluster.
+    #[error("cluster {from} has dissolved into cluster {into}")]
     Dissolved {
-        /// The cluster that has ended.
+        /// The dissolved cluster.
         from: ClusterId,
-        /// The one to join.
+        /// The cluster to join.
         into: ClusterId,
-        /// Where its servers are.
+        /// The addresses of the servers to join.
         addresses: Vec<SocketAddr>,
-        /// Its `Dissolve` was committed, which the new node is to say when it joins
-        /// ([`crate::Recovered::after_dissolve`]); else it was abandoned by `recover --unsafe`.
+        /// Whether the dissolution was committed, which the new node reports when it joins
+        /// ([`crate::Recovered::after_dissolve`]). `false` if the cluster was abandoned by `recover
+        /// --unsafe`.
         committed: bool,
-        /// What this node is called, if the new one brings its databases
+        /// This node's id, if the new node must import its databases
         /// ([`crate::Recovered::bringing`]).
         brings: Option<NodeId>,
         /// The copies to archive before the directory is moved.
         archived: Vec<ArchivedShard>,
     },
-    /// An operator took it out of the cluster. Started again, it asks to be let in again.
+    /// An operator removed the server. If restarted, it requests to join again.
     #[error("an operator removed this server from the cluster")]
     Removed,
-    /// The disk no longer takes writes.
+    /// Writing to the data directory failed.
     #[error("the data directory can no longer be written: {0}")]
     StorageFailed(String),
-    /// The configuration log holds what only a newer release understands. To pass it over would be to
-    /// disagree with the others.
-    #[error("the cluster's configuration was written by a newer release than this one")]
+    /// The configuration log contains data that only a newer release can decode. Skipping it would
+    /// make this node diverge.
+    #[error("the cluster configuration was written by a newer release; upgrade this node")]
     NewerRelease,
 }
 
-/// Something that people and clients want to know.
+/// A notable event, for logs and clients.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Event {
-    /// A new version of the configuration has been committed and applied here.
+    /// A new configuration version was committed and applied on this node.
     Configuration(Arc<Configuration>),
-    /// The node is in another state of its life.
+    /// The node's lifecycle state changed.
     State(State),
-    /// Another coordinator, or none.
+    /// The coordinator changed or was lost.
     Coordinator {
-        /// Who.
+        /// The new coordinator, if known.
         node: Option<NodeId>,
-        /// In which term.
+        /// The term of the configuration log.
         term: Term,
     },
-    /// Somebody leads the log of a shard of which this node has a part, who did not before.
+    /// A shard with a local copy has a new leader or term.
     Owner {
-        /// Whose log.
+        /// The shard's log.
         log: LogId,
-        /// Who.
+        /// The leader.
         node: NodeId,
-        /// In which term.
+        /// The leader's term.
         term: Term,
     },
-    /// Which copies are not whole, by log and server, as far as this node knows: when one comes or
-    /// goes, and every second while one makes progress.
+    /// The copies known to be unusable or receiving a snapshot, by log and server. Emitted when the
+    /// set changes, and every second while a transfer makes progress.
     Copies(Vec<(LogId, NodeId, CopyReport)>),
-    /// A full copy of a shard is fetched.
+    /// A snapshot transfer to this node started.
     CopyBegan {
-        /// Of which database.
+        /// The database name.
         database: String,
-        /// Which shard.
+        /// The shard name.
         shard: String,
-        /// From whom.
+        /// The server that sends the snapshot.
         donor: NodeId,
-        /// Why the log alone would not do.
+        /// Why a delta sync is not sufficient.
         why: String,
     },
-    /// It has come whole, and is put in place.
+    /// A snapshot transfer completed and the copy is being installed.
     CopyDone {
-        /// Of which database.
+        /// The database name.
         database: String,
-        /// Which shard.
+        /// The shard name.
         shard: String,
-        /// From whom, the last of it at least.
+        /// The donor of the final attempt.
         donor: NodeId,
-        /// Bytes of the file.
+        /// The file size in bytes.
         bytes: u64,
-        /// How many of them were there from an earlier attempt.
+        /// The bytes reused from an earlier attempt.
         kept: u64,
-        /// How long this attempt took, in milliseconds.
+        /// The duration of the final attempt, in milliseconds.
         ms: u64,
     },
-    /// It has not come whole; what came stays, and it is tried again.
+    /// A snapshot transfer failed. A retry resumes from the data received so far.
     CopyFailed {
-        /// Of which database.
+        /// The database name.
         database: String,
-        /// Which shard.
+        /// The shard name.
         shard: String,
-        /// Who failed; `None`: this node's own files.
+        /// The donor that failed; `None` for a local failure.
         donor: Option<NodeId>,
-        /// How.
+        /// The cause.
         reason: String,
     },
-    /// A peer refused this node or was refused: group, password or encryption settings differ.
+    /// A handshake failed: group, password or encryption settings differ.
     Refused {
-        /// Where the peer is.
+        /// The peer's address.
         peer: SocketAddr,
     },
-    /// The cluster will not let this node in; it goes on asking.
+    /// The cluster rejected this node's join request. The node keeps retrying.
     JoinRefused(Rejection),
     /// A node on another host is not admitted: see [`Rejection::DefaultPassword`].
     PeerNotAdmitted {
@@ -741,149 +756,150 @@ pub enum Event {
     },
     /// The table of members on this host has changed.
     LocalPeers(LocalPeers),
-    /// There is no quorum any more; repeated when those missing change.
+    /// The quorum was lost. Emitted again when the set of missing voters changes.
     NoQuorum(NoQuorum),
-    /// There is a quorum again.
+    /// The quorum was restored.
     QuorumRestored,
-    /// Another cluster of this name holds databases, as does this one: an operator must decide.
+    /// This cluster and another in the same group both hold databases and cannot merge
+    /// automatically. An operator must intervene.
     Split {
-        /// The other one.
+        /// The other cluster.
         other: ClusterId,
-        /// Why one of the two, of one server, cannot bring its databases to the other, or that one has
-        /// the end of the other on record; `None`: both have several servers.
+        /// Why the single-server side cannot import its databases, or that one side has recorded
+        /// the other as dissolved. `None` if the only obstacle is that both have several servers.
         clash: Option<Rejection>,
     },
-    /// This cluster of one server ends, and its databases go to another one.
+    /// This single-server cluster is dissolving in order to import its databases into another.
     Bringing {
-        /// Which.
+        /// The target cluster.
         into: ClusterId,
     },
-    /// A shard that this node has brought from its former cluster is in its place.
+    /// A shard from this node's former cluster was imported.
     Brought {
-        /// Of which database.
+        /// The database name.
         database: String,
-        /// Which shard.
+        /// The shard name.
         shard: String,
     },
-    /// It cannot be put there; it is tried again.
+    /// Importing a shard failed and will be retried.
     NotBrought {
-        /// Of which database.
+        /// The database name.
         database: String,
-        /// Which shard.
+        /// The shard name.
         shard: String,
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// A peer's directory was found to be restored or cloned, and the peer was sent away.
+    /// A peer was disconnected because its data directory is an outdated backup or a clone.
     StalePeer {
-        /// Which peer.
+        /// The peer.
         peer: NodeId,
-        /// How it gave itself away.
+        /// How this was detected.
         reason: StaleReason,
     },
-    /// Part of a log is unreadable: the node takes no part in what is decided there, for good. It must
-    /// come back as another one.
+    /// A log is corrupt. The node permanently stops voting in it and must rejoin with a new id.
     Damaged {
-        /// Which log.
+        /// The corrupt log.
         log: LogId,
     },
-    /// An entry of a shard's log that was durable cannot be read back from the disk. Whoever needs it
-    /// gets a full copy; nothing is lost as long as the copies are there.
+    /// A durable entry of a shard's log cannot be read from disk. Followers that need it get a
+    /// snapshot instead, so no data is lost while the copies are intact.
     LogUnreadable {
-        /// Which log.
+        /// The shard's log.
         log: LogId,
-        /// Which entry.
+        /// The unreadable entry.
         index: Index,
     },
-    /// The node has noticed that it was paused for so many milliseconds.
+    /// The node detected that its process was paused.
     Paused {
-        /// How long.
+        /// The length of the pause in milliseconds.
         ms: u64,
     },
 }
 
-/// What a node knows of itself and the others, for people.
+/// A node's view of itself and its cluster, for operators.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Status {
-    /// Its id.
+    /// The node id.
     pub node: NodeId,
-    /// Its name.
+    /// The server name.
     pub name: String,
-    /// Where it is in its life.
+    /// The lifecycle state.
     pub state: State,
-    /// Its group.
+    /// The group name.
     pub group: String,
-    /// Its cluster.
+    /// The cluster id, once it is durable.
     pub cluster: Option<ClusterId>,
     /// The term of the configuration log.
     pub term: Term,
-    /// Who coordinates, as far as it knows.
+    /// The coordinator, if known.
     pub coordinator: Option<NodeId>,
-    /// The configuration it has applied.
+    /// The applied cluster configuration.
     pub configuration: Option<Arc<Configuration>>,
     /// Voters of the configuration log.
     pub voters: Vec<NodeId>,
-    /// Who breaks ties among them.
+    /// The tie-breaker of the configuration log.
     pub tie_breaker: Option<NodeId>,
-    /// A change of voters is under way.
+    /// Whether the configuration log is in joint consensus.
     pub joint: bool,
-    /// Why nothing can be decided, if so.
+    /// Set while the configuration log has no quorum.
     pub no_quorum: Option<NoQuorum>,
-    /// An operator has taken this node out, and these logs cannot decide without its vote yet: it ends by
-    /// itself when they can.
+    /// After an operator has removed this node: the logs that still need its vote. The node stops
+    /// when none does.
     pub needed_by: Vec<LogId>,
-    /// Nodes heard from, and how many milliseconds ago.
+    /// Milliseconds since each peer was last heard from.
     pub heard_ms: BTreeMap<NodeId, u64>,
     /// Servers that are recorded as online but cannot be reached from here. Empty while there is a
     /// coordinator, which records failed servers as away.
     pub unreachable: Vec<NodeId>,
-    /// Addresses whose nodes refused this one or were refused of late.
+    /// Addresses with which a handshake failed recently.
     pub refused: Vec<SocketAddr>,
     /// The state of the discovery sources.
     pub seed_sources: Vec<SeedSource>,
     /// Why discovery keeps this node from bootstrapping a cluster, if it does.
     pub bootstrap_blocker: Option<BootstrapBlocker>,
-    /// The last reason for which the cluster would not let this node in.
+    /// The reason for the last rejection of this node's join request.
     pub join_refused: Option<Rejection>,
     /// Set while this node cannot join because the cluster it found has no quorum.
     pub join_advice: Option<RecoveryAdvice>,
-    /// Other clusters of this name that hold databases while this one does too.
+    /// Other clusters in this group that hold databases and cannot be merged automatically.
     pub split_with: Vec<ClusterId>,
-    /// Of those with one server, or if this one has one: why it cannot bring its databases. Of others: that
-    /// one of the two has the end of the other on record.
+    /// The specific obstacle, if any, for clusters in `split_with`: why a single-server side cannot
+    /// import its databases, or that one side has recorded the other as dissolved.
     pub clashes: Vec<(ClusterId, String)>,
     /// Servers still missing for `--expect`, and the number expected.
     pub expect: Option<(u32, u32)>,
-    /// Part of a log is unreadable, the configuration's or that of a shard.
+    /// Whether the configuration log or a shard's log is corrupt.
     pub damaged: bool,
-    /// The present start of the node.
+    /// The node's current incarnation, once it is durable.
     pub start: Option<Start>,
     /// Last index of the configuration log.
     pub last_index: u64,
-    /// Its commit index.
+    /// Commit index of the configuration log.
     pub commit: u64,
-    /// The copies of shards, as far as this node knows: by log and server, its own included.
+    /// The last known state of every copy, including local ones, by log and server.
     pub copies: Vec<(LogId, NodeId, CopyReport)>,
-    /// Of its own copies, by log: which is live, and whether another is to take its place.
+    /// The generation and resync status of each local copy.
     pub own_copies: BTreeMap<LogId, OwnCopy>,
     /// Shards that need an operator because no reachable copy can apply the log.
     pub stuck: Vec<StuckShard>,
-    /// What was dropped and refused so far.
+    /// Event counters.
     pub counters: Counters,
 }
 
-/// What was dropped and refused since the start.
+/// Event counters since the node started.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize)]
 pub struct Counters {
-    /// Datagrams that were malformed or foreign.
+    /// Datagrams that were malformed or from another program.
     pub datagrams_bad: u64,
     /// Datagrams of other groups.
     pub datagrams_other_group: u64,
-    /// Packets that were malformed; their links were closed.
+    /// Packets that could not be decoded.
     pub packets_bad: u64,
-    /// Log messages of another cluster or before the welcome.
+    /// Messages dropped because they were for another cluster or an unknown log, or the sender was
+    /// not accepted.
     pub messages_dropped: u64,
-    /// Handshakes refused.
+    /// Failed handshakes.
     pub refused: u64,
     /// Elections this node has started.
     pub campaigns: u64,

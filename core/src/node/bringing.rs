@@ -1,10 +1,12 @@
-//! A cluster of one server brings its databases to another one (DESIGN §4.3): the part of the one that
-//! goes, and how what it brings begins at its new place. What must hold is said in
-//! `configuration::bringing`; here is decided when to ask, when to seal, and when to give up.
+//! The importing side of a merge: a single-server cluster moves its databases into another cluster.
 //!
-//! *Sealed* is a shard that runs nothing any more and whose copy holds all of its log, durably. Only when
-//! all are sealed is the dissolution put into the log, and from then on nothing is run until it is known
-//! to be refused: so whatever was acknowledged is in the files.
+//! The invariants of the protocol are described with the import commands in
+//! [`crate::configuration`]. This module decides when to request a reservation, when to seal and
+//! when to give up, and installs the imported files after the node has joined.
+//!
+//! A *sealed* shard executes nothing more, and its copy durably holds its entire log. The
+//! dissolution is proposed only after all shards are sealed, and they stay sealed unless it is
+//! known to have been rejected. Every acknowledged write is therefore in the imported files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,17 +33,18 @@ use crate::storage::{HardState, RecoveredLog, StorageOp};
 use crate::time::Time;
 use crate::wire::{Packet, Request, Response};
 
-/// Shards that are not sealed by then are run again, and it is tried later.
+/// If sealing takes longer than this, the shards are unsealed and the import is retried later.
 const SEAL_MAX: Duration = Duration::from_secs(10);
-/// After a refusal for good reason it is asked again so much later.
+/// The delay before requesting a reservation again after a rejection.
 const ASK_AGAIN: Duration = Duration::from_secs(3);
-/// An import that failed is tried again so much later.
+/// The delay before retrying a failed file import.
 const IMPORT_AGAIN: Duration = Duration::from_secs(3);
 
-/// What was found out about the disk holds for so long, and so long it is waited for.
+/// How long a disk space check is awaited, and how long its result stays valid.
 const ROOM_HOLDS: Duration = Duration::from_secs(30);
 
-/// Whether the disk can hold the databases a second time: what is brought is copied, and stays aside as it was.
+/// Whether the disk can hold the databases twice. An import copies the files and keeps the
+/// originals.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 enum Room {
     #[default]
@@ -51,23 +54,22 @@ enum Room {
     Lacking(Time),
 }
 
-/// What this cluster of one server is about to bring.
+/// The state of this single-server cluster's attempt to import its databases into another cluster.
 #[derive(Default, Debug)]
 pub(super) struct Bring {
-    /// Where to.
     to: Option<ClusterId>,
-    /// The question that is out.
+    /// The reservation request in flight: its id, link and send time.
     asked: Option<(u64, LinkId, Time)>,
-    /// What was asked last.
+    /// The databases in the last reservation request.
     databases: Vec<Brought>,
-    /// Since when the other one keeps the names.
+    /// When the target granted the reservation.
     agreed: Option<Time>,
-    /// The dissolution, in the log here.
+    /// The proposed dissolution in the local configuration log.
     entry: Option<(Index, Term)>,
     next: Time,
-    /// Why others would not have them, and when each said so last.
+    /// The last rejection by each cluster, and its time.
     refused: BTreeMap<ClusterId, (Rejection, Time)>,
-    /// When others were last told that nothing will come.
+    /// When each cluster was last asked to release its reservation.
     withdrew: BTreeMap<ClusterId, Time>,
     room: Room,
     /// The plan being carried out, if this is more than a plain import.
@@ -87,18 +89,19 @@ impl Bring {
         }
     }
 
-    /// Why that cluster would not have this one's databases.
+    /// Why the import into `cluster` was last rejected.
     pub(super) fn refused_by(&self, cluster: ClusterId) -> Option<&Rejection> {
         self.refused.get(&cluster).map(|(why, _)| why)
     }
 
-    /// By which clusters, and why: nearly always by none.
+    /// The last rejection by each cluster. Almost always empty.
     pub(super) fn clashes(&self) -> BTreeMap<ClusterId, Rejection> {
         self.refused.iter().map(|(cluster, (why, _))| (*cluster, why.clone())).collect()
     }
 
-    /// Whether this cluster is to end in another one, as far as that has not refused. Whoever came in
-    /// meanwhile would keep it from going, and two clusters with several servers never become one.
+    /// Whether this cluster intends to dissolve into a target that has not rejected it. It must
+    /// admit no server meanwhile, because two clusters with several servers never merge
+    /// automatically.
     pub(super) fn is_to_go(&self) -> bool {
         self.to.is_some_and(|to| !self.refused.contains_key(&to))
     }
@@ -112,20 +115,20 @@ impl Bring {
     }
 }
 
-/// A shard whose content this node is to fetch from what its directory was.
+/// A shard that this node must import from its former data directory.
 #[derive(Debug)]
 pub(super) struct Import {
     first: Entry,
     origin: Origin,
-    /// When to ask the files; `None`: they have been asked.
+    /// When to start the file import; `None` while it is in flight.
     due: Option<Time>,
 }
 
-/// The generation that what was brought becomes.
+/// The generation of an imported copy.
 const IMPORTED: Generation = Generation(1);
 
 impl Node {
-    /// The coordinator's part, in a cluster of one server.
+    /// Advances the import into another cluster. Runs on the coordinator.
     pub(super) fn drive_bringing(&mut self) {
         let Some(document) = self.document.clone() else { return };
         if self.merge.dissolved.is_some() {
@@ -135,7 +138,7 @@ impl Node {
             if self.is_open(entry) {
                 return;
             }
-            // It was refused: something has changed since.
+            // The dissolution was rejected because the configuration changed after it was proposed.
             self.stop_bringing();
         }
         let others = self.others();
@@ -162,13 +165,13 @@ impl Node {
         }
     }
 
-    /// Whether an entry that this coordinator has put into the log is not decided yet.
+    /// Whether an entry that this node proposed in the current term is still unapplied.
     pub(super) fn is_open(&self, (index, term): (Index, Term)) -> bool {
         self.raft.as_ref().is_some_and(|r| r.term() == term && r.applied() < index)
     }
 
-    /// The cluster to go to: one that has not refused, else the one that did so longest ago, for that may
-    /// have changed. Of several the one that it is on its way to, else the smallest id.
+    /// Chooses the cluster to import into. Prefers one that has not rejected the import, then the
+    /// oldest rejection (its cause may be gone), then the current target, then the smallest id.
     fn bring_target(
         &self,
         document: &Configuration,
@@ -190,7 +193,7 @@ impl Node {
         others.values().filter(fits).min_by_key(rank).copied()
     }
 
-    /// Whether this node alone decides everything here, and holds everything.
+    /// Whether this node is the only member of every log and holds a copy of every shard.
     pub(super) fn stands_alone(&self, document: &Configuration) -> bool {
         let me = BTreeSet::from([self.id()]);
         let alone = |raft: &crate::raft::Raft| {
@@ -205,7 +208,8 @@ impl Node {
             && logs.all(|held| held.is_some_and(|held| alone(held.log())))
     }
 
-    /// A shard whose copy here is of no use, or whose log is damaged: it would never be sealed.
+    /// Finds a shard that could never be sealed, because its local copy is unusable or its log is
+    /// corrupt.
     fn first_unusable(&self, document: &Configuration) -> Option<Rejection> {
         let is_usable = |log| {
             let held = self.shards.all.get(&log);
@@ -214,8 +218,8 @@ impl Node {
         document.shards().find(|shard| !is_usable(shard.shard.log)).map(unusable)
     }
 
-    /// What keeps this cluster from ending in that one, even if it kept the names: all shards would be
-    /// sealed in vain, again and again.
+    /// Why this cluster could not dissolve into `into` even with a reservation. Checking this first
+    /// avoids repeatedly sealing all shards in vain.
     fn obstacle(&self, into: ClusterId, document: &Configuration) -> Option<Rejection> {
         if !self.stands_alone(document) {
             return Some(Rejection::NotAlone);
@@ -238,7 +242,7 @@ impl Node {
             return;
         }
         if let Some(obstacle) = self.obstacle(other.cluster, document) {
-            // An offer that keeps this cluster from going is taken back: no reason for long.
+            // `Absorbing` is transient: the offer that blocks the dissolution will be withdrawn.
             if obstacle != Rejection::Absorbing {
                 self.note_obstacle(other.cluster, obstacle);
             }
@@ -265,7 +269,7 @@ impl Node {
             self.want(addr, Some(node));
             return;
         };
-        // In the same words as before: the answer to those may be on its way, for a disk can take long.
+        // Repeat the same request: on a slow disk, the response to it may still be in flight.
         let again = self.bring.asked.filter(|_| document.is_all(&self.bring.databases));
         let (id, databases) = match again {
             Some((id, ..)) => (id, self.bring.databases.clone()),
@@ -302,8 +306,8 @@ impl Node {
         self.bring.refused.insert(cluster, (obstacle, self.now));
     }
 
-    /// Whether there is room for what is to be brought; `None`: the files are asked. Once this cluster has ended
-    /// nobody would have its databases until there is.
+    /// Whether there is disk space for the import; `None` while the check is in flight. Dissolving
+    /// without enough space would leave the databases unavailable until space is freed.
     fn look_for_room(&mut self, document: &Configuration) -> Option<bool> {
         if document.databases.is_empty() {
             return Some(true);
@@ -324,7 +328,7 @@ impl Node {
         None
     }
 
-    /// What the files say of the room.
+    /// Handles the result of the disk space check.
     pub(super) fn on_room(&mut self, log: LogId, result: Result<(), engine::Fault>) {
         let now = self.now;
         let Err(fault) = result else {
@@ -336,7 +340,7 @@ impl Node {
         self.out.push_back(Output::Event(Event::NotBrought { database, shard, reason }));
     }
 
-    /// Terms order what different coordinators of this cluster ask.
+    /// Orders reservation requests. The term orders those of different coordinators.
     fn attempt(&self, id: u64) -> Attempt {
         (self.raft.as_ref().map_or(0, |raft| raft.term().0), id)
     }
@@ -346,7 +350,7 @@ impl Node {
         DatabaseId(high | u128::from(self.rng.next_u64()))
     }
 
-    /// The answer to what was asked. Returns whether `id` was that.
+    /// Handles the response to a reservation request. Returns false if `id` is not that request.
     pub(super) fn on_bring_response(&mut self, id: u64, response: &Response) -> bool {
         let Some((asked, ..)) = self.bring.asked else { return false };
         if asked != id {
@@ -362,7 +366,8 @@ impl Node {
                 self.coordinator.look_again();
             }
             Response::Done { .. } => {}
-            // It is busy with another one, or sees this one otherwise than this one sees itself.
+            // Transient: the target is busy with another merge, or its view of this cluster is
+            // outdated.
             Response::Refused(Rejection::Absorbing | Rejection::OldAttempt) => {
                 self.bring.next = now + retry;
             }
@@ -377,8 +382,8 @@ impl Node {
         true
     }
 
-    /// The names are kept: nothing is run any more; when all that was run is durable in the files, this
-    /// cluster ends.
+    /// With the reservation granted, seals all shards and proposes the dissolution once they are
+    /// durable.
     fn seal_and_dissolve(&mut self, other: Other, document: &Configuration) {
         let (now, since) = (self.now, self.bring.agreed.unwrap_or(self.now));
         let archived = self.bring.archived();
@@ -449,8 +454,8 @@ impl Node {
         }
     }
 
-    /// Whether the log holds a dissolution of which is not known whether it takes place: this process
-    /// is a new one, and what it opens stays sealed until that is known.
+    /// Whether the configuration log contains an unapplied dissolution. After a restart, shards are
+    /// opened sealed until its outcome is known.
     pub(super) fn may_have_dissolved(&self) -> bool {
         let Some(raft) = &self.raft else { return false };
         let mut open = raft.applied().0 + 1..=raft.last_index().0;
@@ -470,18 +475,18 @@ impl Node {
         })
     }
 
-    /// Whether this node may find in its own log that it brings what it holds, and should wait for that:
-    /// one that decides alone will have read its log to the end soon.
+    /// Whether this node should wait for its own log, which may say that it must import its
+    /// databases. A sole voter soon elects itself and applies the whole log.
     pub(super) fn may_yet_bring(&self) -> bool {
         let Some(raft) = &self.raft else { return false };
         let alone = raft.membership().voters() == BTreeSet::from([self.id()]);
         alone && !raft.abstains() && !self.is_coordinator()
     }
 
-    /// Whoever keeps names for this cluster, although it does not go there, is told.
+    /// Asks every cluster other than the current target to release its reservation for this one.
     fn tell_unwanted(&mut self, document: &Configuration, others: &BTreeMap<ClusterId, Other>) {
         if document.databases_promised() == 0 {
-            return; // The other one absorbs it.
+            return; // Without databases, the offer is a plain absorption.
         }
         let (now, retry) = (self.now, self.config.timings.retry);
         for other in others.values().filter(|other| other.says == Some(Absorption::Offered)) {
@@ -502,7 +507,7 @@ impl Node {
         }
     }
 
-    /// Whether this cluster, asked by `from`, takes in what a cluster of one server brings.
+    /// Decides whether to grant a reservation that `from` requests for its single-server cluster.
     pub(super) fn may_take_in(
         &self,
         from: NodeId,
@@ -527,7 +532,7 @@ impl Node {
         Ok(())
     }
 
-    /// Why the databases of that cluster and this one's do not come together.
+    /// Why this cluster and `cluster` cannot merge, as reported by either side.
     pub(super) fn clash_with(&self, cluster: ClusterId) -> Option<Rejection> {
         let own = self.bring.refused_by(cluster).cloned();
         own.or_else(|| {
@@ -537,15 +542,17 @@ impl Node {
         })
     }
 
-    /// A shard of which this node brings the content.
+    /// Schedules the import of a shard from this node's former data directory.
     pub(super) fn begin_import(&mut self, log: LogId, first: Entry, origin: Origin) {
         let due = Some(self.now);
         self.shards.importing.entry(log).or_insert(Import { first, origin, due });
     }
 
-    /// Asks the files for what is to be imported, once a member has acknowledged this node since its
-    /// start: a directory that was put back may have forgotten that all this was done, and more
-    /// written. Its own log would not stop it, for nobody else votes in it.
+    /// Starts the file imports that are due.
+    ///
+    /// Imports wait until the cluster has confirmed this incarnation. A data directory restored
+    /// from a backup may not know that the import already happened and was followed by more writes.
+    /// The shard's own log would not detect that, because this node is its only initial voter.
     pub(super) fn run_imports(&mut self) {
         if self.shards.importing.is_empty() || self.state != State::Member {
             return;
@@ -570,7 +577,7 @@ impl Node {
         self.shards.importing.values().filter_map(|import| import.due).min()
     }
 
-    /// What was brought lies whole and durable in its place, or cannot.
+    /// Handles the result of a file import. On success the copy is complete and durable.
     pub(super) fn on_imported(&mut self, log: LogId, result: Result<(), engine::Fault>) {
         let now = self.now;
         let (database, shard) = self.shards.name_of(log);
@@ -586,8 +593,9 @@ impl Node {
         self.out.push_back(Output::Event(Event::Brought { database, shard }));
     }
 
-    /// The log begins behind its first entry, with the copy that stands there. The hard state and the
-    /// copy alone do not begin it: a restart that finds no more imports anew.
+    /// Initializes the log with a snapshot at its first entry, backed by the imported copy. The
+    /// snapshot is written last: a restart that finds only the hard state and the copy imports
+    /// again.
     fn begin_behind(&mut self, log: LogId, first: Entry) {
         let Payload::Membership(membership) = first.payload else { return };
         let (index, term) = (first.index, first.term);
@@ -603,7 +611,7 @@ impl Node {
     }
 }
 
-/// Whether the store holds nothing of a log but what an import writes before it.
+/// Whether storage holds nothing of a log except what an import writes before the snapshot.
 pub(super) fn is_unbegun(recovered: &RecoveredLog) -> bool {
     faults::active(Fault::BroughtTwice)
         || !recovered.damaged

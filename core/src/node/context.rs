@@ -58,12 +58,12 @@ impl<'a> View<'a> {
         self.present().is_some_and(|document| document.servers.contains_key(&node))
     }
 
-    /// Whether the database of this log is gone.
+    /// Whether the shard with this log was dropped.
     pub(super) fn is_dropped(&self, log: LogId) -> bool {
         self.present().is_some_and(|document| document.is_dropped(log))
     }
 
-    /// Whether the copies may be used: this node belongs to its cluster.
+    /// Whether this node belongs to a cluster and so may serve from its copies.
     pub(super) fn takes_requests(&self) -> bool {
         matches!(self.state, State::Member | State::Returning) && self.document.is_some()
     }
@@ -72,14 +72,14 @@ impl<'a> View<'a> {
         matches!(self.state, State::Discovering | State::Joining | State::Returning)
     }
 
-    /// The name it goes by.
+    /// The server name.
     pub(super) fn name(&self) -> String {
         let had = || self.identity.name.clone();
         let made = || format!("node-{}", self.identity.node.short());
         self.config.name.clone().or_else(had).unwrap_or_else(made)
     }
 
-    /// What this node says of itself to whomever.
+    /// The peer-independent part of this node's hello.
     pub(super) fn hello(&self) -> Hello {
         let known = self.identity.starts.len();
         let raft = self.raft;
@@ -95,7 +95,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// What the copies of a shard of this cluster call themselves.
+    /// The identity stored inside every copy of the shard.
     pub(super) fn shard_name(&self, log: LogId) -> Option<Name> {
         self.present().map(|document| Name::new(document.origin, log))
     }
@@ -133,7 +133,7 @@ impl Context<'_> {
         self.send_packet(link, &Packet::Copy { cluster, log, message });
     }
 
-    /// A duration from zero to `max`.
+    /// A random duration between zero and `max`.
     pub(super) fn random(&mut self, max: Duration) -> Duration {
         let nanos = u64::try_from(max.as_nanos()).unwrap_or(u64::MAX).max(1);
         Duration::from_nanos(self.rng.next_u64() % nanos)

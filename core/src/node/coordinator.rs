@@ -1,5 +1,5 @@
-//! What the leader of the configuration log does besides: it sees who is gone and who is back,
-//! and makes the membership follow the document.
+//! The coordinator's tasks: recording servers as away or online, removing failed dynamic servers,
+//! and reconciling the configuration log's membership with the cluster configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -19,21 +19,21 @@ use crate::ids::{ConfigVersion, Index, NodeId, Start, Term};
 use crate::raft::{Change, Raft};
 use crate::time::Time;
 
-/// What a coordinator remembers while it is in office.
+/// Volatile state of the coordinator role.
 #[derive(Default, Debug)]
 pub(super) struct Coordinator {
-    /// Since when this node has led, settled, in the present term.
+    /// The term and time at which this node became a leader with a committed entry of its own term.
     since: Option<(Term, Time)>,
-    /// The last one that was told as an event.
+    /// The leader and term last reported in an [`Event::Coordinator`].
     told: Option<(Option<NodeId>, Term)>,
-    /// What it has proposed about a server and not seen applied.
+    /// The unapplied proposal about each server.
     proposed: BTreeMap<NodeId, Index>,
-    /// Since when a server has been away, as this coordinator saw it.
+    /// When this coordinator first considered each server unreachable.
     away: BTreeMap<NodeId, Time>,
-    /// Changes that servers asked for by what they say of themselves, and that were refused.
+    /// Renames that servers requested in their hello and that were rejected.
     refused: BTreeSet<(NodeId, String)>,
     next: Time,
-    /// Commit index, membership index and configuration version at the last look.
+    /// The commit index, membership index and configuration version at the last run.
     looked_at: (Index, Index, ConfigVersion),
 }
 
@@ -42,12 +42,13 @@ impl Coordinator {
         self.since.map(|_| self.next)
     }
 
-    /// Something happened that the duties depend on.
+    /// Makes the coordinator's tasks due immediately.
     pub(super) fn look_again(&mut self) {
         self.next = Time::ZERO;
     }
 
-    /// A pause of this process counts neither as time in office nor as anybody's absence.
+    /// Excludes a pause of this process from both its time as leader and the absence of other
+    /// servers.
     pub(super) fn absolve(&mut self, now: Time, pause: Duration) {
         let since = self.since.iter_mut().map(|(_, since)| since);
         for at in since.chain(self.away.values_mut()) {
@@ -55,7 +56,7 @@ impl Coordinator {
         }
     }
 
-    /// One server: gone, back, moved or renamed?
+    /// Proposes a configuration change if a server failed, returned, moved or was renamed.
     fn look_after(
         &mut self,
         cx: &View<'_>,
@@ -100,7 +101,7 @@ impl Coordinator {
         }
     }
 
-    /// A server that is there and is not recorded so, or under another name or address.
+    /// Updates the entry of a connected server whose recorded status, name or address is outdated.
     fn bring_back(
         &mut self,
         cx: &View<'_>,
@@ -149,7 +150,7 @@ impl Coordinator {
             if crate::configuration::apply(&mut trial, &join).is_ok() {
                 return Some(join);
             }
-            // The new name is taken: it stays under the old one.
+            // The new name is taken, so the server keeps its old one.
             self.refused.insert((node, name));
         }
         let unnoted = server.start.is_none_or(|s| start.is_some_and(|is| is.number > s.number));
@@ -161,14 +162,14 @@ impl Coordinator {
 }
 
 impl Node {
-    /// Whether this node leads the configuration log and knows all that is committed in it.
+    /// Whether this node leads the configuration log and has applied everything committed in it.
     pub(super) fn is_coordinator(&self) -> bool {
         self.raft.as_ref().is_some_and(|raft| {
             raft.is_settled_leader() && !raft.is_transferring() && raft.applied() == raft.commit()
         }) && self.document.is_some()
     }
 
-    /// Whom this node takes for the coordinator, and where that is.
+    /// The id and address of the coordinator, if known.
     pub(super) fn known_coordinator(&self) -> Option<(NodeId, SocketAddr)> {
         let node = self.raft.as_ref()?.leader()?;
         if node == self.id() {
@@ -179,7 +180,8 @@ impl Node {
         Some((node, said.or(listed.map(|s| s.addresses.node))?))
     }
 
-    /// Tells of a new coordinator, and begins or ends this node's own office.
+    /// Reports a change of coordinator, and resets the state when this node gains or loses
+    /// leadership.
     pub(super) fn watch_office(&mut self) {
         let Some(raft) = &self.raft else { return };
         let (leader, term, settled) = (raft.leader(), raft.term(), raft.is_settled_leader());
@@ -206,8 +208,8 @@ impl Node {
         }
     }
 
-    /// What the duties depend on has changed since they were looked at, by what they did themselves
-    /// too.
+    /// Whether the inputs of the coordinator's tasks changed since their last run, possibly as a
+    /// result of that run.
     pub(super) fn duties_have_changed(&self) -> bool {
         self.is_coordinator() && duties_rest_on(view!(self)) != Some(self.coordinator.looked_at)
     }
@@ -218,7 +220,7 @@ impl Node {
         changed || self.schedule.is_due(self.coordinator.next)
     }
 
-    /// The deliberate fault: a node that finds itself alone removes the others by itself.
+    /// Injected fault: a node without a quorum removes the other servers locally.
     fn remove_without_quorum(&mut self) {
         let (limit, me) = (self.config.timings.max_no_heartbeat, self.id());
         let Some(document) = self.document.clone() else { return };
@@ -235,7 +237,7 @@ impl Node {
         }
     }
 
-    /// The coordinator's duties. Cheap when there is nothing to do.
+    /// Runs the coordinator's tasks. Cheap when none is due.
     pub(super) fn coordinate(&mut self) {
         if faults::active(Fault::RemovalWithoutQuorum) {
             self.remove_without_quorum();
@@ -249,7 +251,7 @@ impl Node {
         self.coordinator.proposed.retain(|_, index| *index > applied);
         let Some(document) = self.document.clone() else { return };
         if self.state == State::Returning && document.servers.contains_key(&self.id()) {
-            // Nobody else is needed to say so.
+            // The coordinator confirms its own membership.
             self.set_state(State::Member);
         }
         for (node, server) in &document.servers {
@@ -279,7 +281,7 @@ impl Node {
         let Some(change) = self.planned_change() else { return };
         let now = self.now;
         if let Some(raft) = &mut self.raft {
-            // Refused while another change is under way; planned again then.
+            // Fails while another change is in progress; the next run plans it again.
             let _ = raft.change(now, change);
         }
     }
@@ -291,8 +293,8 @@ impl Node {
         plan(document, raft.membership(), &Reach { reachable: &here, caught_up: &caught_up })
     }
 
-    /// Whether a log that this node leads can be planned with `node`: it answers, is not recorded as
-    /// away, and stays.
+    /// Whether membership planning may rely on `node`: it responds, is not recorded as away, and is
+    /// not shutting down.
     pub(super) fn counts_on(&self, raft: &Raft, document: &Configuration, node: NodeId) -> bool {
         let listed = document.servers.get(&node);
         node == self.id()

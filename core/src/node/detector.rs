@@ -1,4 +1,4 @@
-//! Who has been heard, by this node and by others.
+//! Failure detection: when each peer was last heard from, by this node and by other nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,10 +12,11 @@ use crate::ids::NodeId;
 use crate::time::Time;
 use crate::wire::{self, HEARD_MAX, Heard, Packet};
 
-/// However patient the cluster is, a dead path is to be noticed and dialled anew soon.
+/// Caps the keepalive interval, so that a dead link is redialled soon even with a long failure
+/// timeout.
 const ALIVE_MAX: Duration = Duration::from_millis(500);
 
-/// When each node was last heard.
+/// The time at which each node was last heard from.
 #[derive(Default, Debug)]
 pub(super) struct Detector {
     by_me: BTreeMap<NodeId, Time>,
@@ -32,7 +33,7 @@ impl Detector {
         self.by_me.get(&node).copied()
     }
 
-    /// When `node` was last heard by this node or by one of `reporters`.
+    /// When this node or any of `reporters` last heard from `node`.
     pub(super) fn last_by_any(
         &self,
         node: NodeId,
@@ -52,8 +53,8 @@ impl Detector {
         }
     }
 
-    /// This process stood still for so long, and heard nobody: that is no silence of theirs. What was silence
-    /// before stays so, or one that stutters would keep the dead alive.
+    /// Shifts last-heard times by a pause of this process instead of resetting them. Otherwise a
+    /// node that pauses often would never detect a failed peer.
     pub(super) fn absolve(&mut self, now: Time, pause: Duration) {
         let told = self.by_others.values_mut().flat_map(BTreeMap::values_mut);
         for at in self.by_me.values_mut().chain(told) {
@@ -61,7 +62,8 @@ impl Detector {
         }
     }
 
-    /// Forgets whoever is not in `keep` and was not heard for long.
+    /// Drops nodes not matched by `keep`. First-hand entries stay until they are older than
+    /// `limit`.
     pub(super) fn forget(&mut self, now: Time, limit: Duration, keep: impl Fn(NodeId) -> bool) {
         self.by_me.retain(|node, at| keep(*node) || now.since(*at) <= limit);
         self.by_others.retain(|node, _| keep(*node));
@@ -124,12 +126,12 @@ impl Detector {
 }
 
 impl Timings {
-    /// Between two signs of life to each peer.
+    /// The interval between keepalives on each link.
     pub(super) fn alive_interval(&self) -> Duration {
         (self.max_no_heartbeat / 10).min(ALIVE_MAX).max(self.heartbeat)
     }
 
-    /// After so long without a packet a link counts as dead.
+    /// A link that receives no packet for this long is considered dead.
     pub(super) fn silence(&self) -> Duration {
         (self.alive_interval() * 4).max(self.election_max * 2)
     }

@@ -1,4 +1,4 @@
-//! Which addresses to dial, and when.
+//! Decides which addresses to dial and when, with backoff and concurrency limits.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,36 +10,37 @@ use super::{DialError, Event, Output, State};
 use crate::ids::NodeId;
 use crate::time::Time;
 
-/// Addresses known at one time; the least recently wanted fall out. More than a member list may stand
-/// for, so that none of those is forgotten before all have had their turn.
+/// The maximum number of tracked addresses; the one due longest ago is evicted. Larger than any
+/// seed list, so that no seed is evicted before all were tried.
 const ADDRESSES_MAX: usize = 8192;
-/// Dials under way at one time to addresses that only the member list names: a range in it may stand
-/// for thousands where nobody is, and each may take seconds to come to nothing.
+/// The maximum number of concurrent dials to seeds. A seed range may expand to thousands of unused
+/// addresses, each taking seconds to time out.
 const LISTED_MAX: usize = 256;
-/// The same of addresses that only announcements name: anybody can send those.
+/// The maximum number of concurrent dials to addresses from announcements, which are
+/// unauthenticated.
 const ANNOUNCED_MAX: usize = 64;
-/// An address where nobody has ever answered is left alone for so long for each one in the list, so
-/// that a long list makes no more dials a second than a short one.
+/// The maximum backoff, per seed in the list, for an address that never responded. It keeps the
+/// dial rate independent of the list's length.
 const PER_LISTED: Duration = Duration::from_millis(25);
-/// How long a refusal counts as recent.
+/// How long a failed handshake counts as recent.
 const REFUSAL: Duration = Duration::from_secs(5);
-/// How long an address that has led to this node itself is left alone. Of a name that stands for
-/// several nodes in turn, the next answer may be another one's.
+/// The backoff for an address that led to this node itself. It is retried because a load-balanced
+/// address may lead to another node next time.
 const MYSELF: Duration = Duration::from_secs(10);
 
-/// On whose word somebody is sought at an address; the best first.
+/// Where an address came from, most trusted first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Word {
-    /// The configuration's, or that of a peer that has proven itself.
+    /// The cluster configuration or an authenticated peer.
     Member,
-    /// The member list's.
+    /// The seed list.
     List,
-    /// An announcement's.
+    /// A multicast announcement.
     Datagram,
 }
 
 impl Word {
-    /// How many dials may be under way on it.
+    /// The maximum number of concurrent dials to addresses from this source.
     fn dials_max(self) -> usize {
         match self {
             Self::Member => usize::MAX,
@@ -49,38 +50,36 @@ impl Word {
     }
 }
 
-/// Whom to dial where, and on whose word.
+/// Addresses to dial, each with its source and the node expected there.
 type Wanted = BTreeMap<SocketAddr, (Word, Option<NodeId>)>;
 
 #[derive(Clone, Copy, Debug)]
 struct Target {
-    /// Not before this.
     next: Time,
-    /// The wait after the next failure.
+    /// The current backoff; zero if the last attempt did not fail.
     wait: Duration,
-    /// A dial is out, on that word.
+    /// The address source of the dial in flight, if any.
     dialing: Option<Word>,
-    /// When it was dialled first.
     first: Option<Time>,
-    /// Who answered there last.
+    /// The node that last responded at this address.
     node: Option<NodeId>,
-    /// The last refusal (group, password or encryption differ).
+    /// When the handshake last failed.
     refused: Option<Time>,
-    /// It was this node itself that answered there last.
+    /// Whether the address last led to this node itself.
     myself: bool,
 }
 
 #[derive(Default, Debug)]
 pub(super) struct Dialer {
     targets: BTreeMap<SocketAddr, Target>,
-    /// How many dials are out on which word.
+    /// The number of dials in flight per source.
     under_way: BTreeMap<Word, usize>,
-    /// Peers that dialled this node and were refused, and when.
+    /// When each inbound handshake failed.
     refused_peers: BTreeMap<SocketAddr, Time>,
 }
 
 impl Dialer {
-    /// The node that last answered at `addr`.
+    /// The node that last responded at `addr`.
     pub(super) fn node_at(&self, addr: SocketAddr) -> Option<NodeId> {
         self.targets.get(&addr)?.node
     }
@@ -105,12 +104,12 @@ impl Dialer {
     fn begin(&mut self, now: Time, addr: SocketAddr, word: Word) {
         *self.under_way.entry(word).or_default() += 1;
         let target = self.target(addr);
-        debug_assert_eq!(target.dialing, None, "one dial at a time");
+        debug_assert_eq!(target.dialing, None, "only one dial per address may be in flight");
         target.dialing = Some(word);
         target.first.get_or_insert(now);
     }
 
-    /// The dial that was out to `addr` has come to its end.
+    /// Records that the dial to `addr` is no longer in flight.
     fn answered(&mut self, addr: SocketAddr) -> &mut Target {
         if let Some(word) = self.target(addr).dialing.take() {
             let under_way = self.under_way.entry(word).or_default();
@@ -123,13 +122,13 @@ impl Dialer {
         self.under_way.get(&word).is_none_or(|under_way| *under_way < word.dials_max())
     }
 
-    /// Since when `addr` may be dialled; `None`: not yet.
+    /// Since when a dial to `addr` has been due; `None` during backoff or while one is in flight.
     fn due(&self, now: Time, addr: SocketAddr) -> Option<Time> {
         let Some(target) = self.targets.get(&addr) else { return Some(Time::ZERO) };
         (target.dialing.is_none() && target.next <= now).then_some(target.next)
     }
 
-    /// Whether whoever is at `addr` would have answered by now: it was dialled, and not just now.
+    /// Whether a dial to `addr` has finished, or has been in flight for at least `moment`.
     fn was_tried(&self, now: Time, addr: SocketAddr, moment: Duration) -> bool {
         self.targets.get(&addr).is_some_and(|target| {
             let long_ago = |first: Time| target.dialing.is_none() || now.since(first) >= moment;
@@ -144,8 +143,8 @@ impl Dialer {
         target.myself = false;
     }
 
-    /// A process with this node's id is there: it may stop one day, and another server run in its
-    /// place.
+    /// Records that a process with this node's id runs at `addr`. The address is redialled slowly,
+    /// because another server may replace that process.
     pub(super) fn met_twin(&mut self, now: Time, addr: SocketAddr, first: Duration) {
         let target = self.answered(addr);
         target.refused = None;
@@ -154,8 +153,8 @@ impl Dialer {
         target.next = now + target.wait;
     }
 
-    /// A link that was dialled, and stood since `up`, is gone: try again at once, then ever more
-    /// slowly. One that is closed as soon as it is up is no better than none.
+    /// Schedules a redial after an outbound link, open since `up`, closed. A long-lived link is
+    /// redialled immediately; a short-lived one counts as a failure and increases the backoff.
     pub(super) fn lost(&mut self, now: Time, addr: SocketAddr, up: Time, first: Duration) {
         let target = self.target(addr);
         target.wait = if now.since(up) >= first * 8 {
@@ -172,12 +171,12 @@ impl Dialer {
         self.targets.get(&addr).is_some_and(|t| !t.wait.is_zero())
     }
 
-    /// Whether this node itself is there, as far as is known.
+    /// Whether `addr` is known to lead to this node.
     pub(super) fn is_myself(&self, addr: SocketAddr) -> bool {
         self.targets.get(&addr).is_some_and(|target| target.myself)
     }
 
-    /// Addresses that refused this node, or were refused by it, of late.
+    /// Addresses with a recently failed handshake, inbound or outbound.
     pub(super) fn refused(&self, now: Time) -> Vec<SocketAddr> {
         let recent = |at: Time| now.since(at) < REFUSAL;
         let dialed = self.targets.iter().filter(|(_, t)| t.refused.is_some_and(recent));
@@ -185,13 +184,13 @@ impl Dialer {
         dialed.map(|(a, _)| *a).chain(came.map(|(a, _)| *a)).take(64).collect()
     }
 
-    /// Whether a node that this one dialled has refused it of late.
+    /// Whether an outbound handshake failed recently.
     pub(super) fn was_refused(&self, now: Time) -> bool {
         self.targets.values().any(|t| t.refused.is_some_and(|at| now.since(at) < REFUSAL))
     }
 
-    /// Wants a link to `addr`, where `node` is said to be by somebody who knows. Dials if none is
-    /// there and it is time.
+    /// Dials `addr`, where a trusted source expects `node`, unless a link exists or backoff
+    /// applies.
     pub(super) fn want(&mut self, cx: &mut Context<'_>, addr: SocketAddr, node: Option<NodeId>) {
         self.want_on(cx, Word::Member, addr, node);
     }
@@ -211,7 +210,7 @@ impl Dialer {
         }
     }
 
-    /// Whether somebody may be at `addr`, where `node` is said to be, to whom there is no link.
+    /// Whether `addr` may lead to a peer that this node has no link to.
     fn is_missing(&self, cx: &View<'_>, addr: SocketAddr, node: Option<NodeId>) -> bool {
         if addr == cx.config.addresses.node || addr.port() == 0 {
             return false;
@@ -222,12 +221,12 @@ impl Dialer {
         if there.is_some_and(linked) || there == Some(cx.id()) {
             return false;
         }
-        // Whoever is sought there, somebody else is: a wiped disk under a new name, say.
+        // Another node may be connected from that address, such as a wiped server with a new id.
         let mut usable = cx.links.all.values().filter(|link| link.usable());
         !usable.any(|l| l.hello.as_ref().is_some_and(|h| h.addresses.node == addr))
     }
 
-    /// Whether the member list names an address that has not had its turn yet.
+    /// Whether any seed has not been tried yet.
     pub(super) fn has_untried_seeds(&self, cx: &View<'_>) -> bool {
         let moment = cx.config.timings.redial;
         let mut seeds = cx.config.seeds.iter();
@@ -281,16 +280,15 @@ impl Dialer {
         cx.out.push_back(Output::Event(Event::Refused { peer: from }));
     }
 
-    /// Dials whoever should be linked and is not: the surest first, then whoever has waited longest. Whether
-    /// there is anybody, also if it is not time yet.
+    /// Dials unconnected peers that are due, most trusted source first, then longest waiting.
+    /// Returns whether any peer is unconnected, even if it is not due.
     pub(super) fn dial_missing(&mut self, cx: &mut Context<'_>, discovery: &Discovery) -> bool {
         if !cx.identity.started() {
             return true;
         }
         let now = cx.now;
         let due = |(addr, (word, node))| {
-            // Of addresses that are as good as each other the lowest ports first: of a range, every
-            // host's usual one before the others.
+            // Break ties by port, so that a range tries the default port on every host first.
             self.due(now, addr).map(|since| (word, since, addr.port(), addr, node))
         };
         let wanted = wanted(cx, discovery);
@@ -322,7 +320,8 @@ fn wanted(cx: &View<'_>, discovery: &Discovery) -> Wanted {
     for seed in &cx.config.seeds {
         add(Word::List, *seed, None);
     }
-    // Who runs on a copy of this directory, if anybody does, settles with this one who goes on.
+    // If a clone of this data directory runs at the recorded address, the two must decide which one
+    // stops.
     let listed = cx.document.and_then(|document| document.servers.get(&me));
     if let Some(server) = listed {
         add(Word::Member, server.addresses.node, None);
@@ -330,7 +329,7 @@ fn wanted(cx: &View<'_>, discovery: &Discovery) -> Wanted {
     if let Some(twin) = discovery.twin {
         add(Word::Datagram, twin, None);
     }
-    // A coordinator that somebody has named, when none is known otherwise.
+    // Coordinators named by peers, which this node may not know otherwise.
     for (_, info) in cx.links.peers().values() {
         if let Some((node, addr)) = info.coordinator {
             add(Word::Member, addr, Some(node));

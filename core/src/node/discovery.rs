@@ -1,4 +1,4 @@
-//! Looking for others, and founding when there is nobody to join.
+//! Multicast discovery, and bootstrapping a new cluster when there is none to join.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -18,9 +18,9 @@ use crate::storage::{RecoveredLog, StorageOp};
 use crate::time::Time;
 use crate::wire::{self, Announce};
 
-/// Nodes whose announcements are remembered.
+/// The maximum number of nodes whose announcements are remembered.
 const SIGHTINGS_MAX: usize = 256;
-/// How long an announcement is worth something.
+/// How long an announcement is remembered.
 const SIGHTING: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug)]
@@ -31,32 +31,31 @@ struct Sighting {
     at: Time,
 }
 
-/// What a node that looks for a cluster knows.
+/// The state of the search for a cluster.
 #[derive(Default, Debug)]
 pub(super) struct Discovery {
     sightings: BTreeMap<NodeId, Sighting>,
-    /// Since when it has been looking.
+    /// When the search started.
     since: Time,
     /// Whether a [`BootstrapBlocker`] applied at the last check.
     blocked: bool,
-    /// The smaller ids that were waited for, and until when.
+    /// Peers with a smaller id, and until when each has priority to bootstrap.
     deferred: BTreeMap<NodeId, Time>,
     next_announce: Time,
     last_answer: Option<Time>,
-    /// Where somebody announced itself by this node's id, last.
+    /// The address in the last announcement that carried this node's own id.
     pub(super) twin: Option<SocketAddr>,
     /// The first entries of a new cluster, until they are durable.
     founding: Option<RecoveredLog>,
 }
 
 impl Discovery {
-    /// Nodes that announced themselves of late, other than members of `cluster` (those are dialled
-    /// by the configuration, unless they have moved).
+    /// The recently announced nodes that a node in `cluster` should dial.
     pub(super) fn worth_dialing(
         &self,
         cluster: Option<ClusterId>,
     ) -> impl Iterator<Item = (NodeId, SocketAddr)> {
-        // A member does not dial nodes that still look for a cluster: they dial.
+        // A member does not dial nodes without a cluster; they dial the member.
         let worth = move |s: &Sighting| cluster.is_none() || s.cluster.is_some();
         self.sightings.iter().filter(move |(_, s)| worth(s)).map(|(id, s)| (*id, s.address))
     }
@@ -71,7 +70,7 @@ impl Discovery {
         self.next_announce
     }
 
-    /// When a seeker looks whether to found.
+    /// The earliest time at which this node may bootstrap.
     pub(super) fn decision(&self, found_wait: Duration) -> Time {
         self.since + found_wait
     }
@@ -124,7 +123,7 @@ impl Discovery {
             address.set_ip(from.ip());
         }
         if announce.node == cx.id() {
-            // Its own voice come back, or a process on a copy of its directory.
+            // Either this node's own announcement or one from a clone of its data directory.
             let is_other = !dialer.is_myself(address);
             if is_other {
                 self.twin = Some(address);
@@ -163,17 +162,17 @@ impl Discovery {
             return false; // The first server of a cluster is necessarily a master.
         }
         if cx.identity.brings.is_some() {
-            return false; // Some cluster waits for what it brings, and only that.
+            return false; // A node with databases to import must join the cluster that reserved them.
         }
         let peers = cx.links.peers();
         if peers.values().any(|(_, info)| info.cluster.is_some()) {
-            return false; // There is one to join.
+            return false; // There is a cluster to join.
         }
         if peers.is_empty() && dialer.was_refused(now) {
-            return false; // Somebody of this group is there, who does not know us or whom we do not.
+            return false; // A node of this group exists, but the handshake with it fails.
         }
-        // Whoever has been sighted and not linked yet may turn out to be a member: a bounded wait,
-        // for a sighting is a hint that anybody can forge.
+        // An announced node that is not connected yet may be a member. The wait is bounded because
+        // announcements can be forged.
         let patience = timings.found_wait + timings.defer_wait;
         let unmet = self.sightings.iter().any(|(node, s)| {
             !peers.contains_key(node)
@@ -181,15 +180,15 @@ impl Discovery {
                 && now.since(s.first) <= patience
                 && !dialer.has_failed(s.address)
         });
-        // A link that is up and silent: the disk at one of its ends is slow.
+        // A link may be open but not usable yet, because a disk at one end is slow.
         let mut links = cx.links.all.values();
         let silent = links.any(|l| !peers.contains_key(&l.peer) && now.since(l.up) <= patience);
-        // The member list may name more addresses than are dialled at once.
+        // The seed list may have more addresses than are dialled at once.
         let untried = dialer.has_untried_seeds(cx);
         if (unmet || silent || untried) && waited < patience * 2 {
             return false;
         }
-        // All of them are without a cluster, or about to have one: see above.
+        // No peer has a cluster yet, as checked above. The smallest id bootstraps first.
         let seekers = peers.keys().copied();
         let smaller: Vec<NodeId> = seekers.filter(|id| *id < cx.identity.node).collect();
         let defer = timings.defer_wait;
@@ -203,7 +202,8 @@ impl Discovery {
 }
 
 impl Node {
-    /// Founds a cluster if nobody is there to join and nobody with a smaller id is about to.
+    /// Bootstraps a cluster if there is none to join and no peer with a smaller id is about to
+    /// bootstrap one.
     pub(super) fn maybe_found(&mut self) {
         if self.discovery.should_bootstrap(view!(self), &self.dialer) {
             self.found();
@@ -227,11 +227,12 @@ impl Node {
         self.set_state(State::Founding);
         self.identity.enter_cluster(cluster, name);
         let log = LogId::CONFIGURATION;
-        // A founding that a crash cut short may have left its entries: they are nobody's now.
+        // Discard entries left by an earlier bootstrap that crashed.
         self.persist.push(StorageOp::DropLog { log }, None);
         self.persist.push(StorageOp::Append { log, entries: entries.clone() }, None);
         self.persist.push(StorageOp::HardState { log, state }, None);
-        // Last, so that a directory that knows its cluster knows the cluster's first entries too.
+        // Write the identity last, so that a directory with a cluster id always has the first
+        // entries.
         self.persist.push(self.identity.storage_op(), Some(Then::Founded));
         let recovered = RecoveredLog { hard_state: state, entries, ..RecoveredLog::default() };
         self.discovery.founding = Some(recovered);
@@ -240,7 +241,7 @@ impl Node {
         }
     }
 
-    /// The founding is durable: from here on the cluster exists.
+    /// Completes the bootstrap once it is durable. From here on the cluster exists.
     pub(super) fn on_founded(&mut self) {
         let Some(recovered) = self.discovery.founding.take() else { return };
         self.identity.mark_cluster_durable();

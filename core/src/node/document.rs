@@ -1,4 +1,4 @@
-//! The state machine of the configuration log: the document.
+//! Applies the configuration log to its state machine, the cluster configuration.
 
 use std::sync::Arc;
 
@@ -12,23 +12,23 @@ use crate::raft::{Entry, Payload};
 
 pub(super) fn encode_command(command: &ConfigCommand) -> Bytes {
     let bytes = postcard::to_allocvec(command);
-    bytes.unwrap_or_else(|e| unreachable!("a command always encodes: {e}")).into()
+    bytes.unwrap_or_else(|e| unreachable!("encoding a command cannot fail: {e}")).into()
 }
 
-/// Reads the command in an entry of the configuration log; `None` if it is none that this version
-/// knows.
+/// Decodes the command in a configuration log entry. Returns `None` if this release does not know
+/// it.
 #[must_use]
 pub fn decode_command(data: &[u8]) -> Option<ConfigCommand> {
     decode_whole(data)
 }
 
-/// `None` also if something is left: a later release may have put more at the end.
+/// Also fails on trailing bytes, which a newer release may have appended.
 fn decode_whole<T: serde::de::DeserializeOwned>(data: &[u8]) -> Option<T> {
     postcard::take_from_bytes(data).ok().filter(|(_, rest)| rest.is_empty()).map(|(value, _)| value)
 }
 
 impl Node {
-    /// Applies what has been committed, and keeps the log short.
+    /// Applies committed entries and compacts the log.
     pub(super) fn apply_committed(&mut self) {
         let before = self.document.as_ref().map(|document| document.version);
         let Some(raft) = &mut self.raft else { return };
@@ -47,12 +47,12 @@ impl Node {
                 return;
             }
         }
-        // Not before all that is known to be committed is applied: after a start the document goes
-        // through versions in which shards are to be begun that were dropped since.
+        // Update shards only after all committed entries are applied. Replay after a restart passes
+        // through versions that would initialize shards which were dropped later.
         if let Some(document) = self.document.clone()
             && Some(document.version) != before
         {
-            // Once for all that was committed together: a cluster may have thousands of shards.
+            // Build the index once per batch: a cluster may have thousands of shards.
             let listed = document.shards_by_log();
             self.sql.shown.keep(document.cluster, &listed);
             self.adopt_shards(&document, &listed);
@@ -62,7 +62,12 @@ impl Node {
         if raft.applied().0 >= raft.snapshot().index.0 + self.config.limits.entries_before_snapshot
         {
             let data = postcard::to_allocvec(&self.document);
-            raft.compact(data.unwrap_or_else(|e| unreachable!("a document encodes: {e}")).into());
+            raft.compact(
+                data.unwrap_or_else(|e| {
+                    unreachable!("encoding the configuration cannot fail: {e}")
+                })
+                .into(),
+            );
         }
     }
 
@@ -90,7 +95,7 @@ impl Node {
         }
     }
 
-    /// Applies a command to the document and tells of the new version.
+    /// Applies a command to the configuration, and emits an event if it changed.
     pub(super) fn apply_command(&mut self, command: &ConfigCommand) -> Result<Applied, Rejection> {
         let mut document = self.document.as_deref().cloned();
         let result = configuration::apply(&mut document, command);
@@ -125,7 +130,8 @@ impl Node {
         }
     }
 
-    /// For the deliberate fault that takes the tie-breaker from the document.
+    /// Injected fault: derives the tie-breaker from the cluster configuration instead of the log's
+    /// membership.
     #[cfg(quorate_faults)]
     fn suggest_tie_breaker(&mut self, document: &Configuration) {
         let online = document
@@ -137,12 +143,12 @@ impl Node {
         }
     }
 
-    /// The document no longer has this node in it. Taken out by an operator while it ran, it stops;
-    /// taken out for its silence, it asks to be let in again.
+    /// Reacts to this node's removal from the configuration. It stops if an operator removed it
+    /// while it was running, and otherwise requests to join again.
     pub(super) fn notice_removal(&mut self) {
         if self.was_expelled() {
-            // Its votes are needed until the memberships have followed. Shards that it leads go to who is in the
-            // configuration, where there is anybody.
+            // This node's votes are needed until the logs' memberships exclude it. Meanwhile it
+            // hands its shards over to remaining servers, if there are any.
             self.hand_over_shards();
             if self.is_released() {
                 self.stop(StopReason::Removed);
@@ -157,22 +163,23 @@ impl Node {
             return;
         }
         if raft.is_leader() && (self.state == State::Member || !self.is_coordinator()) {
-            // A leader that is out sees its own removal through, and resigns. One that was taken out
-            // before it was started, and leads because nobody else can, stays.
+            // A removed leader completes its own removal and then steps down. A node that was
+            // removed before this start, and leads because no other node can, rejoins.
             return;
         }
         let version = document.version;
         self.knock_again(version);
     }
 
-    /// Whether an operator has taken this node out while it ran, by what it knows itself or by what a
-    /// peer says that knows no less. The log may have let go of it before it was told.
+    /// Whether an operator removed this node while it was running, according to its own
+    /// configuration or to a peer that is at least as current. Replication may stop before the node
+    /// receives the removal.
     pub(super) fn was_expelled(&self) -> bool {
         if self.state != State::Member {
             return false;
         }
         let me = self.id();
-        // One that was let in and taken out again at once has received no document yet.
+        // A node that was removed right after joining may have no configuration yet.
         let known = self.document.as_ref().is_some_and(|document| {
             document.version >= self.joining.since
                 && !document.servers.contains_key(&me)

@@ -1,8 +1,8 @@
-//! Databases that were dropped: their files go to the backups, and then their logs from the store.
+//! Cleans up dropped shards: archives their files, then deletes their logs from storage.
 //!
-//! In this order, for the log is what a restart finds the files by: without it nobody would ever
-//! put away what was left, by a crash or because it could not be moved. Neither before the drop is durable
-//! here: a restart would find the database listed, and its copy gone.
+//! The order matters because a restart finds the files through the log. Without the log, files left
+//! by a crash or a failed move would never be archived. Both steps wait until the drop is durable
+//! on this node; otherwise a restart would find the shard listed and its copy missing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,28 +16,26 @@ use crate::ids::{Generation, Index, LogId};
 use crate::storage::StorageOp;
 use crate::time::Time;
 
-/// Files that could not be put away are tried again after so long: what stands in the way, as a
-/// full disk, mostly waits for an operator, and on another disk they are copied each time.
+/// The delay before retrying a failed archive. It is long because the cause, such as a full disk,
+/// usually needs an operator, and each attempt across file systems copies the files.
 const PUT_AWAY_AGAIN: Duration = Duration::from_secs(10);
 
-/// A log whose database was dropped.
+/// A dropped shard whose files or log still exist.
 #[derive(Debug)]
 struct Dropped {
-    /// The entry of the configuration log by which that is known here. All goes when a restart is sure
-    /// to know of it: else it would begin the log anew.
+    /// The configuration log index at which this node saw the drop. Cleanup waits until that index
+    /// is durably committed, because a restart would otherwise initialize the log again.
     known: Index,
-    /// Its database and name, for the backup.
+    /// The database and shard names, used to name the archive.
     name: (String, String),
     files: Putting,
 }
 
-/// What has become of files that are to be put away.
+/// The progress of archiving a dropped shard's files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Putting {
-    /// The drop is not durable yet.
     Early,
     Asked,
-    /// It has failed, and is tried again then.
     Again(Time),
     Done,
 }
@@ -68,7 +66,7 @@ impl DroppedLogs {
         }
     }
 
-    /// Tries once more what could not be put away.
+    /// Retries failed archives that are due.
     pub(super) fn run_dropped(&mut self, cx: &mut Context<'_>) {
         let now = cx.now;
         let dropped = self.logs.iter();
@@ -105,7 +103,7 @@ impl DroppedLogs {
 }
 
 impl Node {
-    /// The database of a log was dropped, or will never be: all that this node has of it goes.
+    /// Starts removing all local state of a shard that was dropped.
     pub(super) fn drop_log(&mut self, log: LogId) {
         let name = self.shards.name_of(log);
         self.copies.drop_copies(context!(self), &mut self.shards, log);
@@ -116,7 +114,7 @@ impl Node {
         self.drop_logs();
     }
 
-    /// The files have been put away beside the live copy, or all of them; or they cannot be.
+    /// Handles the result of a file cleanup, either next to a `live` copy or for a dropped shard.
     pub(super) fn on_tidied(
         &mut self,
         log: LogId,
@@ -135,13 +133,14 @@ impl Node {
         }
     }
 
-    /// Puts the files away of which a restart will know that their databases are gone, and drops the
-    /// logs whose files are.
+    /// Archives the files of shards whose drop is durable, and deletes the logs of those already
+    /// archived.
     pub(super) fn drop_logs(&mut self) {
         if self.shards.dropped.advance_drops(context!(self), &mut self.persist)
             && let Some(raft) = &mut self.raft
         {
-            // Nothing else may be written for long, and the room is wanted.
+            // Persist the commit index now: the next write may be far off, and the disk space is
+            // needed.
             raft.write_commit();
             self.schedule.mark_dirty();
         }

@@ -11,9 +11,9 @@ use crate::storage::{Identity, StorageOp};
 pub(super) struct LocalIdentity {
     identity: Identity,
     start: Start,
-    /// This start is durable: contact is allowed.
+    /// Whether this incarnation is durable. The node contacts no peer before that.
     started: bool,
-    /// The cluster in the identity is durable: it may be spoken of.
+    /// Whether the cluster id in the identity is durable. It is not advertised before that.
     cluster_durable: bool,
 }
 
@@ -28,7 +28,7 @@ impl LocalIdentity {
         }
         let member = identity.cluster.is_some();
         if member && config.name.is_some() {
-            // Started without a name some day, it goes by the last one that it was given.
+            // Persist the name, so that a later start without one keeps it.
             identity.name.clone_from(&config.name);
         }
         Self { identity, start, started: false, cluster_durable: member }
@@ -42,7 +42,7 @@ impl LocalIdentity {
         self.started
     }
 
-    /// The cluster this node may speak of: only once that is durable.
+    /// The cluster id, once it is durable and may be advertised.
     pub(super) fn known_cluster(&self) -> Option<ClusterId> {
         self.identity.cluster.filter(|_| self.cluster_durable)
     }

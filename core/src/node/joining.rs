@@ -1,4 +1,4 @@
-//! Asking to be let in.
+//! Joining a cluster, and rejoining it after a restart or a removal.
 
 use std::collections::BTreeSet;
 
@@ -11,23 +11,25 @@ use crate::storage::{RecoveredLog, StorageOp};
 use crate::time::Time;
 use crate::wire::{Info, Packet, Request, Response};
 
-/// What a node that wants in knows.
+/// The state of this node's attempt to join a cluster.
 #[derive(Default, Debug)]
 pub(super) struct Joining {
-    /// The request that is out: its id, the link it went over, and when.
+    /// The join request in flight: its id, link and send time.
     asked: Option<(u64, LinkId, Time)>,
-    /// The cluster that was asked last.
+    /// The cluster that received the last request.
     asked_of: Option<ClusterId>,
-    /// Clusters that have refused this node since it last went through all of them.
+    /// Clusters that rejected this node in the current round over all known clusters.
     refused_by: BTreeSet<ClusterId>,
-    /// Not again before.
+    /// The earliest time for the next request.
     next: Time,
-    /// How often in a row nobody could say who coordinates.
+    /// The number of consecutive `NotCoordinator` responses.
     unled: u32,
     pub refused: Option<Rejection>,
-    /// The version of the configuration that had it in: who knows only less cannot say it is out.
+    /// The configuration version that admitted this node. Its absence from older versions means
+    /// nothing.
     pub since: ConfigVersion,
-    /// The version that did not have it in: an earlier one that did is history.
+    /// The latest configuration version known to exclude this node. Its presence in older versions
+    /// means nothing.
     pub out_at: ConfigVersion,
     /// The `joined` version of the membership for which the join options have taken effect.
     options_applied: Option<ConfigVersion>,
@@ -52,8 +54,8 @@ impl Joining {
         }
     }
 
-    /// Whether a peer knows that this node is not in the configuration of its cluster. Of two that know
-    /// the same version, both know who is in it.
+    /// Whether a peer with a sufficiently recent configuration reports that this node is not a
+    /// member.
     pub(super) fn says_out(&self, cx: &View<'_>, info: &Info) -> bool {
         info.cluster.is_some()
             && info.cluster == cx.identity.cluster
@@ -61,25 +63,26 @@ impl Joining {
             && self.tells_membership(cx, info.version)
     }
 
-    /// Whether a configuration of this version tells who is in it now, as far as this node knows.
+    /// Whether `version` is at least as recent as anything this node knows about its membership.
     fn tells_membership(&self, cx: &View<'_>, version: ConfigVersion) -> bool {
         let held = cx.document.map(|d| d.version).unwrap_or_default();
         version > ConfigVersion::ZERO && version >= held.max(self.since)
     }
 
-    /// Whether that is the last that this node has heard of it: whoever said so may be gone.
+    /// Whether the latest known configuration excludes this node, even if the peer that reported it
+    /// has disconnected.
     pub(super) fn was_told_out(&self, cx: &View<'_>) -> bool {
         self.tells_membership(cx, self.out_at)
     }
 
-    /// The link to the coordinator, as far as peers say who that is, else to any member; and of which
-    /// cluster.
+    /// Chooses the cluster to join and the link to use: the coordinator's if known, otherwise any
+    /// member's.
     fn whom_to_ask(&self, cx: &View<'_>) -> Option<(LinkId, ClusterId)> {
         let peers = cx.links.peers();
         let members = || peers.iter().filter(|(_, (_, info))| wants_to_join(cx, info.cluster));
-        // Of several clusters one that can let somebody in, in turn if they refuse; then the one that
-        // lists this node already, for it waits for it; then the smallest id, so that nodes started
-        // together do not spread.
+        // Prefer a cluster that has a coordinator, then one that has not rejected this node, then
+        // one that already lists it, then the smallest id, so that nodes started together choose
+        // alike.
         let rank = |info: &Info| {
             let cluster = info.cluster?;
             let refused = self.refused_by.contains(&cluster);
@@ -91,12 +94,12 @@ impl Joining {
             .filter_map(|(_, (_, info))| Some((info.version, info.coordinator?.0)))
             .max()
             .and_then(|(_, node)| Some(peers.get(&node)?.0));
-        // Asking a member that is not the coordinator tells at least who is.
+        // Any other member at least responds with the coordinator's address.
         let link = coordinator.or_else(|| of_it().map(|(_, (link, _))| *link).next())?;
         Some((link, cluster))
     }
 
-    /// The cluster that was asked has refused: the others first, until all have.
+    /// Records a rejection, so that all other clusters are tried before this one is tried again.
     fn note_refusal(&mut self, cx: &View<'_>) {
         self.refused_by.extend(self.asked_of);
         let peers = cx.links.peers();
@@ -149,7 +152,7 @@ impl Node {
         }
     }
 
-    /// What peers say of themselves decides whether there is a cluster to join or to return to.
+    /// Updates the join state from a peer's `Info`.
     pub(super) fn on_info(&mut self, info: &Info) {
         match self.state {
             State::Joining if info.coordinator.is_some() && self.joining.asked.is_none() => {
@@ -162,8 +165,8 @@ impl Node {
         }
     }
 
-    /// There is a cluster to join as long as a peer says so. Looked at again and again, for of two
-    /// links to one peer the one that is about to be closed may hide what came over the other.
+    /// Starts joining if any peer reports a cluster. This is polled because, with two links to a
+    /// peer, the one about to be closed may hide the `Info` received on the other.
     pub(super) fn notice_cluster(&mut self) {
         if self.state != State::Discovering {
             return;
@@ -177,22 +180,22 @@ impl Node {
     }
 
     fn on_info_of_own_cluster(&mut self, info: &Info) {
-        // One that an operator took out while it ran stops when it may: see `notice_removal`.
+        // A node that an operator removed while it was running stops instead: see `notice_removal`.
         let by_operator = info.you_were_removed && self.state == State::Member;
         if self.joining.says_out(view!(self), info) && !by_operator {
             self.knock_again(info.version);
         }
     }
 
-    /// A configuration of this version does not have this node in it: it asks to be let in again.
+    /// Requests to join again, because configuration `version` excludes this node.
     pub(super) fn knock_again(&mut self, version: ConfigVersion) {
         self.joining.out_at = self.joining.out_at.max(version);
         self.joining.next = self.now;
         self.set_state(State::Joining);
     }
 
-    /// Back for good once the one that leads says so: others may not know yet that this node was
-    /// taken out while it was down.
+    /// Becomes a member again once the leader confirms it. Followers may not know yet that this
+    /// node was removed while it was down.
     pub(super) fn notice_return(&mut self) {
         if self.state != State::Returning {
             return;
@@ -204,7 +207,7 @@ impl Node {
         }
     }
 
-    /// Asks the coordinator of the cluster that was found, or finds out who that is.
+    /// Sends a join request to the coordinator, or to a member that can name it.
     pub(super) fn ask_to_join(&mut self) {
         let (now, retry) = (self.now, self.config.timings.retry);
         if self.state != State::Joining || now < self.joining.next {
@@ -240,8 +243,8 @@ impl Node {
         self.send_packet(link, &Packet::Request { id, request });
     }
 
-    /// A voter that the document does not list any more may still be elected: as the coordinator it
-    /// has nobody else to ask.
+    /// Proposes this node's own join. A voter that was removed from the configuration can still be
+    /// elected coordinator.
     fn let_myself_in(&mut self) {
         let command = ConfigCommand::Join {
             node: self.id(),
@@ -260,7 +263,7 @@ impl Node {
         }
     }
 
-    /// The answer to a request to join. Returns whether `id` was one.
+    /// Handles the response to a join request. Returns false if `id` is not that request.
     pub(super) fn on_join_response(&mut self, from: NodeId, id: u64, response: &Response) -> bool {
         if self.joining.asked.is_none_or(|(asked, _, _)| asked != id) {
             return false;
@@ -275,7 +278,7 @@ impl Node {
             }
             Response::Done { .. } => {}
             Response::NotCoordinator { coordinator } => {
-                // An office is taken up within a few writes: look again soon, then less often.
+                // A new leader is ready within a few disk writes, so retry soon and then back off.
                 let soon = retry / 10 * (1 << unled.min(4));
                 self.joining.next = self.now + soon.min(retry);
                 self.joining.unled = unled.saturating_add(1);
@@ -304,15 +307,15 @@ impl Node {
             return;
         }
         if self.identity.cluster.is_some() {
-            return; // Not the cluster that was asked for.
+            return; // The node already belongs to a different cluster.
         }
         self.identity.enter_cluster(cluster, view!(self).name());
-        // A founding that a crash cut short may have left its entries. Read back under the identity
-        // of this cluster, they would make the node a leader by itself.
+        // Discard entries left by a bootstrap that crashed. Recovered under this cluster's
+        // identity, they would let the node elect itself.
         self.persist.push(StorageOp::DropLog { log: LogId::CONFIGURATION }, None);
         self.persist.push(self.identity.storage_op(), Some(Then::Joined));
-        // The log is there at once, so that nothing the coordinator sends is missed; what it says
-        // itself waits for the identity to be durable.
+        // Open the log now, so that no message from the coordinator is missed. Outgoing messages
+        // wait until the identity is durable.
         self.open_log(RecoveredLog::default());
         self.set_state(State::Member);
     }

@@ -1,4 +1,5 @@
-//! Stopping in good order.
+//! Graceful shutdown: hands over leadership, notifies the coordinator, and waits until no log needs
+//! this node's vote.
 
 use std::sync::Arc;
 
@@ -11,27 +12,28 @@ use crate::protocol::Protocol;
 use crate::raft::{Quorum, Raft};
 use crate::time::Time;
 
-/// A stop that is under way.
+/// The state of a graceful shutdown.
 #[derive(Default, Debug)]
 pub(super) struct Leaving {
     commands: Vec<CommandId>,
     deadline: Time,
     asked: bool,
-    /// What the coordinator's answer comes to. The shards may still need this node.
+    /// The stop reason that follows from the coordinator's response. Shards may still need this
+    /// node.
     answered: Option<StopReason>,
-    /// The version of the document that has the leave.
+    /// The configuration version that recorded the leave.
     left_in: ConfigVersion,
-    /// Since when no other server has led any of the shards that need it.
+    /// Since when none of the shards that need this node has had another leader.
     unled: Option<Time>,
 }
 
-/// Whether shards need the vote of a node that is to stop.
+/// Whether shards need the vote of a node that is shutting down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Need {
     None,
-    /// They do, and may soon do without.
+    /// They do, and the node waits for a membership change.
     Awaited,
-    /// They do, and nothing has come of waiting.
+    /// They do, but the node has waited long enough without progress.
     InVain,
 }
 
@@ -54,12 +56,13 @@ impl Node {
         let alone =
             self.document.as_ref().is_none_or(|d| d.servers.keys().all(|node| *node == self.id()));
         if !in_cluster || alone {
-            // Nobody is asked. Logs of shards may need its vote all the same, if it was taken out before.
+            // There is no coordinator to notify. Shards may still need this node's vote if it was
+            // removed earlier.
             self.leaving.answered = Some(StopReason::Left);
         }
     }
 
-    /// Hands over, takes leave, and goes at the deadline at the latest.
+    /// Advances the shutdown. The node stops at the deadline at the latest.
     pub(super) fn drive_leave(&mut self) {
         if self.state != State::Leaving {
             return;
@@ -70,7 +73,7 @@ impl Node {
             return;
         }
         if let Some(reason) = self.leaving.answered.clone() {
-            // Whoever took a shard over may have begun to leave as well, and have handed it back.
+            // A successor that is also shutting down may have handed a shard back.
             if self.hand_over_shards() {
                 return;
             }
@@ -96,7 +99,7 @@ impl Node {
             return;
         };
         if let Some(successor) = successor.filter(|_| raft.is_leader()) {
-            // Whoever leads next sees this node off.
+            // The next leader processes this node's leave request.
             if !raft.is_transferring() {
                 let _ = raft.transfer(now, successor);
             }
@@ -108,8 +111,8 @@ impl Node {
         }
     }
 
-    /// A dynamic server that leads while others leave with it goes last. Were it to take itself out
-    /// first, it would leave the cluster to servers that are about to stop.
+    /// Whether this node is a dynamic coordinator while other voters are also shutting down. If it
+    /// removed itself first, it would leave the cluster to servers that are about to stop.
     pub(super) fn sees_others_off(&self) -> bool {
         let (Some(raft), Some(document)) = (&self.raft, &self.document) else { return false };
         let mine = document.servers.get(&self.id()).map(|server| server.registration);
@@ -119,16 +122,16 @@ impl Node {
             && others.any(|v| self.peer_is_leaving(v) && raft.is_active(self.now, v))
     }
 
-    /// Who is to lead next: the voter that holds most of those that are there and stay. With none,
-    /// a leader takes leave of itself.
+    /// The most up-to-date active voter that is not shutting down. Without one, the leader
+    /// processes its own leave request.
     fn successor(&self) -> Option<NodeId> {
         let raft = self.raft.as_ref()?;
         raft.best_successor(self.now, |voter| !self.peer_is_leaving(voter))
     }
 
-    /// The coordinator's answer to the leave.
+    /// Handles the coordinator's response to the leave request.
     pub(super) fn on_left(&mut self, reply: &Reply) {
-        // The last master has nobody to take leave of: the cluster rests with it.
+        // The last master cannot be removed; the cluster stops with it.
         let last = CommandError::Refused(Rejection::LastMaster { name: view!(self).name() });
         let reason = match reply {
             Reply::Done { version } => {
@@ -141,12 +144,13 @@ impl Node {
         self.leaving.answered = Some(reason);
     }
 
-    /// Whether all logs do without this node, which an operator has taken out of the configuration.
+    /// After an operator removed this node: whether it can stop, because no log is waiting to
+    /// exclude it.
     pub(super) fn is_released(&mut self) -> bool {
         self.is_released_from(LogId::CONFIGURATION) && self.shards_need_it() != Need::Awaited
     }
 
-    /// The logs that keep this node, which an operator has taken out.
+    /// After an operator removed this node: the logs that still need its vote.
     pub(super) fn needed_by(&self) -> Vec<LogId> {
         if !self.was_expelled() {
             return Vec::new();
@@ -166,9 +170,9 @@ impl Node {
         })
     }
 
-    /// Whether some shard needs the vote of this node, and may soon do without. One that no other server
-    /// has led for as long as a stop may take is not waited for, unless it is just being fetched from here:
-    /// it lacks others.
+    /// Whether any shard needs this node. The wait ends after the shutdown timeout if no such shard
+    /// has another leader or is being transferred from here, because those shards lack other
+    /// servers too.
     fn shards_need_it(&mut self) -> Need {
         let me = self.id();
         if !self.shards.beginning.is_empty() || self.awaits_document() {
@@ -193,8 +197,8 @@ impl Node {
         if lately { Need::Awaited } else { Need::InVain }
     }
 
-    /// Whether this node, though it is out, holds what nobody else does of a shard, and somebody is there who
-    /// is to have it. The shard's log may do without its vote by then.
+    /// Whether this removed node holds the only complete copy of a shard, and a reachable server is
+    /// due to receive it. This can hold even after the shard's log has excluded this node.
     fn is_last_source(&self, log: LogId) -> bool {
         let shard = self.present().and_then(|document| document.shard_of(log));
         let (Some(shard), Some(held)) =
@@ -208,13 +212,13 @@ impl Node {
             && shard.shard.copies.keys().any(|node| self.stays(*node))
     }
 
-    /// Whether it is another server that is here and goes on.
+    /// Whether `node` is a connected peer that is not shutting down.
     fn stays(&self, node: NodeId) -> bool {
         node != self.id() && self.links.usable(node).is_some() && !self.peer_is_leaving(node)
     }
 
-    /// Whether it is out by a document that it is still to be told: that may name it as one of those who
-    /// begin the log of a shard.
+    /// Whether this node is removed but has not received that configuration version yet. The
+    /// version may name it as an initial voter of a new shard.
     fn awaits_document(&self) -> bool {
         let tells = |link: &Link| {
             let cluster = link.info.as_ref().and_then(|info| info.cluster);
@@ -223,19 +227,24 @@ impl Node {
         self.is_out() && view!(self).is_server(self.id()) && self.links.all.values().any(tells)
     }
 
-    /// Out of the configuration, it votes until the shard's log has committed that it does not: also where
-    /// none of the servers that it is left to can be reached, or all of them stop as well, for one that is
-    /// back lacks its vote. One that only goes away keeps its vote, and goes when those who stay can decide:
-    /// the tie-breaker moves. It sees off whoever is out and still needed.
+    /// Whether a shard's log needs this node to keep running.
+    ///
+    /// A removed node votes until the log has committed its exclusion. It does so even if the
+    /// remaining servers are unreachable or stopping, because they would lack its vote when they
+    /// return.
+    ///
+    /// A node that stays in the configuration keeps its vote. It stops once the remaining voters
+    /// form a quorum, which may require moving the tie-breaker, and after any removed peer has been
+    /// excluded.
     fn is_needed(&self, log: LogId, raft: &Raft) -> bool {
         let (me, membership) = (self.id(), raft.membership());
         let stays = |node| self.stays(node);
         if raft.is_leader() && self.heir(raft).is_some() {
-            return true; // It is being handed over.
+            return true; // Leadership transfer is still in progress.
         }
         if self.is_out() {
             let awaited = |node: NodeId| node != me && view!(self).is_server(node);
-            // The log may not have come to those who have its shard by now.
+            // The servers on which the shard is now placed may not be members of the log yet.
             let shard = self.present().and_then(|document| document.shard_of(log));
             let heirs = shard.into_iter().flat_map(|shard| shard.shard.copies.keys().copied());
             let somebody = membership
@@ -258,8 +267,8 @@ impl Node {
         could && voters.contains(&me) && !(settled && Quorum::of(membership).is_met(stays))
     }
 
-    /// Whether the configuration goes on without this node: by its own document, by what others say or have
-    /// said, or by the answer to its leave, after which it may hear neither.
+    /// Whether this node is no longer in the configuration, according to its own version, to peers'
+    /// reports, or to the response to its leave request (after which it may receive neither).
     pub(super) fn is_out(&self) -> bool {
         let document = self.document.as_ref();
         let own = document.and_then(|document| Some((document, document.servers.get(&self.id())?)));

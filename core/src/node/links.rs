@@ -1,7 +1,7 @@
-//! Links to peers: the hello, the welcome, and which link speaks for a peer.
+//! Links to peers: the `Hello`/`Welcome` exchange, and the choice of one primary link per peer.
 //!
-//! A link is *usable* when both ends have durably remembered the start of the other. Only then do
-//! log messages pass: a restored or cloned directory is found out before it can vote.
+//! A link is *usable* once each end has durably recorded the other's incarnation. Raft messages use
+//! only usable links, so a restored or cloned data directory is detected before it can vote.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -20,11 +20,11 @@ use crate::storage::StorageOp;
 use crate::time::Time;
 use crate::wire::{self, Acknowledged, Hello, Info, Packet, StaleReason};
 
-/// Links at one time. Beyond, new ones are closed.
+/// The maximum number of links. Further ones are closed.
 const LINKS_MAX: usize = 512;
-/// Links to one peer at one time: one in each direction, and a replacement for each.
+/// The maximum number of links per peer: one in each direction, and a replacement for each.
 const LINKS_PER_PEER_MAX: usize = 4;
-/// Peers whose starts are remembered.
+/// The maximum number of peers whose incarnations are remembered.
 const PEER_STARTS_MAX: usize = 1024;
 
 #[derive(Debug)]
@@ -33,17 +33,16 @@ pub(super) struct Link {
     pub dialed: Option<SocketAddr>,
     pub same_host: bool,
     pub hello: Option<Hello>,
-    /// The peer's start is durable here.
+    /// Whether this node has durably recorded the peer's incarnation.
     pub accepted: bool,
-    /// This node's start is durable there.
+    /// Whether the peer has durably recorded this node's incarnation.
     pub welcomed: bool,
     pub info: Option<Info>,
     pub info_sent: Option<Info>,
     /// Whether the peer has been sent the current `LocalPeers` table.
     pub local_peers_sent: bool,
-    /// The newest document that was sent, to a peer that is not in it.
+    /// The latest configuration version relayed to this peer after its removal.
     pub document_sent: ConfigVersion,
-    /// Since when it is open.
     pub up: Time,
     pub heard: Time,
 }
@@ -53,7 +52,7 @@ impl Link {
         self.accepted && self.welcomed
     }
 
-    /// Whether the peer's release understands what came with `protocol`.
+    /// Whether the peer's release supports `protocol`.
     pub(super) fn speaks(&self, protocol: Protocol) -> bool {
         let theirs = self.hello.as_ref().map(|hello| hello.start.protocol);
         theirs.is_some_and(|theirs| theirs >= protocol) || faults::active(Fault::SentToOlderRelease)
@@ -63,22 +62,22 @@ impl Link {
 #[derive(Default, Debug)]
 pub(super) struct Links {
     pub all: BTreeMap<LinkId, Link>,
-    /// The last start of each peer, durable.
+    /// The last durably recorded incarnation of each peer.
     pub peer_starts: BTreeMap<NodeId, Start>,
-    /// Starts on their way to the disk.
+    /// Peer incarnations that are being written to disk.
     pub remembering: BTreeMap<NodeId, Start>,
-    /// The newest usable link of each peer that has one. Every message asks for it; it changes only
-    /// with a link: see [`Links::note`].
+    /// The newest usable link of each peer. Cached because every message needs it; [`Links::note`]
+    /// keeps it current.
     speaking: BTreeMap<NodeId, LinkId>,
 }
 
 impl Links {
-    /// No link yet, and what the disk knows of peers.
-    pub(super) fn remembering(peer_starts: BTreeMap<NodeId, Start>) -> Self {
+    /// Creates an empty link table with the peer incarnations recovered from storage.
+    pub(super) fn new(peer_starts: BTreeMap<NodeId, Start>) -> Self {
         Self { peer_starts, ..Self::default() }
     }
 
-    /// The link that speaks for `peer`: the newest usable one.
+    /// The primary link to `peer`: the newest usable one.
     pub(super) fn usable(&self, peer: NodeId) -> Option<LinkId> {
         let link = self.speaking.get(&peer).copied();
         debug_assert_eq!(link, self.newest_usable(peer));
@@ -90,7 +89,7 @@ impl Links {
         of_peer.next().map(|(id, _)| *id)
     }
 
-    /// A link to `peer` has come, has gone, or is usable or not as it was not before.
+    /// Must be called whenever a link to `peer` closes or its usability changes.
     fn note(&mut self, peer: NodeId) {
         match self.newest_usable(peer) {
             Some(link) => self.speaking.insert(peer, link),
@@ -98,7 +97,6 @@ impl Links {
         };
     }
 
-    /// What is known of the link that speaks for `peer`.
     fn speaker(&self, peer: NodeId) -> Option<&Link> {
         self.all.get(self.speaking.get(&peer)?)
     }
@@ -107,10 +105,10 @@ impl Links {
         self.all.values().any(|link| link.peer == peer)
     }
 
-    /// What a peer last said of itself on a usable link.
+    /// The peer's latest `Info` on a usable link.
     pub(super) fn info(&self, peer: NodeId) -> Option<&Info> {
         let speaker = self.speaker(peer)?;
-        // The newest may not have said it yet, and an older one has.
+        // The primary link may not have received an `Info` yet.
         speaker.info.as_ref().or_else(|| {
             let of_peer = self.all.values().rev().filter(|l| l.peer == peer && l.usable());
             of_peer.filter_map(|l| l.info.as_ref()).next()
@@ -118,18 +116,18 @@ impl Links {
     }
 
     pub(super) fn hello(&self, peer: NodeId) -> Option<&Hello> {
-        // It is usable since its hello has come.
+        // A usable link has always received a hello.
         self.speaker(peer)?.hello.as_ref()
     }
 
-    /// Usable links that have said what they are, one a peer.
+    /// The peers that have sent an `Info` on a usable link, with the newest such link.
     pub(super) fn peers(&self) -> BTreeMap<NodeId, (LinkId, &Info)> {
         let usable = self.all.iter().filter(|(_, link)| link.usable());
         usable.filter_map(|(id, l)| l.info.as_ref().map(|info| (l.peer, (*id, info)))).collect()
     }
 }
 
-/// Sends a packet, for those who borrow another part of the node at the time.
+/// Queues a packet without borrowing the whole node.
 pub(super) fn push_packet(out: &mut VecDeque<Output>, link: LinkId, packet: &Packet) {
     let bytes = wire::encode_packet(packet).into();
     out.push_back(Output::Packet { link, bytes });
@@ -203,7 +201,7 @@ impl Node {
         }
     }
 
-    /// Closes a link of our own accord.
+    /// Closes a link from this side.
     pub(super) fn close(&mut self, link: LinkId) {
         self.out.push_back(Output::Close { link });
         self.on_link_down(link);
@@ -220,8 +218,8 @@ impl Node {
         }
     }
 
-    /// Others reach this node elsewhere from now on: peers hear it, and through the coordinator the
-    /// document and the clients do.
+    /// Advertises new addresses to peers. The coordinator then records them in the configuration,
+    /// where clients find them.
     pub(super) fn on_moved(&mut self, addresses: Addresses) {
         if self.config.addresses == addresses {
             return;
@@ -235,7 +233,7 @@ impl Node {
 
     fn send_hello(&mut self, link: LinkId) {
         if !self.identity.started() {
-            return; // A crash would take this start back; the hello follows when it is durable.
+            return; // A crash would lose this incarnation. The hello is sent once it is durable.
         }
         let Some((peer, theirs)) = self.links.all.get(&link).map(|l| (l.peer, l.hello.as_ref()))
         else {
@@ -267,8 +265,8 @@ impl Node {
         }
     }
 
-    /// Whether what is known of the peer's starts contradicts its hello. Then it is not listened to,
-    /// and finds out by a hello of ours.
+    /// Returns whether the peer's hello contradicts its known incarnations. If so, the link is no
+    /// longer accepted, and a new hello lets the peer detect that it is stale.
     fn doubt(&mut self, id: LinkId) -> bool {
         let Some((peer, hello)) =
             self.links.all.get(&id).and_then(|l| Some((l.peer, l.hello.as_ref()?)))
@@ -286,7 +284,7 @@ impl Node {
         true
     }
 
-    /// The document tells of starts, and this node may have accepted a peer before it knew.
+    /// Rechecks accepted links, because a new configuration version may record more incarnations.
     pub(super) fn doubt_links(&mut self) {
         let accepted = self.links.all.iter().filter(|(_, link)| link.accepted);
         let accepted: Vec<LinkId> = accepted.map(|(id, _)| *id).collect();
@@ -307,8 +305,8 @@ impl Node {
         self.persist.push(StorageOp::PeerStart { peer, start }, Some(then));
     }
 
-    /// A peer's start has become durable.
-    pub(super) fn remembered(&mut self, id: LinkId, peer: NodeId, start: Start) {
+    /// Accepts the peer once its incarnation is durable.
+    pub(super) fn on_incarnation_persisted(&mut self, id: LinkId, peer: NodeId, start: Start) {
         if self.links.remembering.get(&peer) == Some(&start) {
             self.links.remembering.remove(&peer);
         }
@@ -319,7 +317,8 @@ impl Node {
         }
     }
 
-    /// The start of the peer on `link` is durable here.
+    /// Accepts a link whose peer's incarnation is durable, and closes links to its other
+    /// incarnations.
     fn accept(&mut self, id: LinkId, peer: NodeId, start: Start) {
         let older: Vec<LinkId> = self
             .links
@@ -373,8 +372,8 @@ impl Node {
         self.copies.tell_peer_of_copies(context!(self), &self.shards, peer);
     }
 
-    /// Two nodes may dial each other at once. Of several usable links the smaller id keeps the
-    /// first that it dialled itself, and closes the others.
+    /// Resolves simultaneous dials: the node with the smaller id keeps its first usable outbound
+    /// link and closes the others.
     fn close_doubles(&mut self, peer: NodeId) {
         if self.id() > peer {
             return;
@@ -390,7 +389,7 @@ impl Node {
         }
     }
 
-    /// This directory is an old copy or a second one, as the peer on `link` has shown.
+    /// Notifies the peer on `link` and stops, because this node's data directory is stale.
     pub(super) fn stop_as_stale(&mut self, link: LinkId, reason: StaleReason) {
         self.send_packet(link, &Packet::Stale(reason));
         sometimes!(StaleDirectory);
@@ -404,7 +403,7 @@ impl Node {
         self.close(id);
     }
 
-    /// Closes links on which nothing came for too long: a dead path is dialled anew.
+    /// Closes links that have been silent for too long, so that they are redialled.
     pub(super) fn close_silent(&mut self) {
         let (now, limit) = (self.now, self.config.timings.silence());
         let dead = self.links.all.iter().filter(|(_, l)| now.since(l.heard) > limit);
@@ -420,8 +419,8 @@ impl Node {
     }
 }
 
-/// The starts of `peer` that are known here: acknowledged by this node, durably or about to be,
-/// and by the cluster.
+/// The incarnations of `peer` that this node has recorded, is recording, or finds in the
+/// configuration.
 fn known_starts(cx: &View<'_>, peer: NodeId) -> impl Iterator<Item = Start> {
     let links = &cx.links;
     let document = cx.document;
@@ -430,25 +429,27 @@ fn known_starts(cx: &View<'_>, peer: NodeId) -> impl Iterator<Item = Start> {
     own.into_iter().flatten().copied().chain(told)
 }
 
-/// The last start that is known here and cannot be in the past of a peer that says `hello`. The
-/// last one alone would not do: a directory that was put back may have been started more often
-/// since than the one that it took the place of.
+/// The latest known incarnation of `peer` that cannot be in the history its `hello` claims.
+/// Checking only the latest incarnation is not enough: a restored directory may since have been
+/// started more often than the one it replaced.
 fn contradiction(cx: &View<'_>, peer: NodeId, hello: &Hello) -> Option<Start> {
     known_starts(cx, peer).filter(|start| hello.contradicts(*start)).max()
 }
 
-/// What `peer` has acknowledged in the configuration log, as far as this node can tell.
+/// The position that `peer` is known to have acknowledged in the configuration log.
 fn acknowledged_by(cx: &View<'_>, peer: NodeId) -> Option<Acknowledged> {
     let (raft, cluster) = cx.raft.zip(cx.identity.cluster)?;
     let matched = raft.matched(peer).filter(|index| *index > Index::ZERO);
     let matched = matched.map(|index| (raft.term(), index));
-    // Nobody becomes a voter before it holds the log: that much all members know of it.
+    // A node becomes a voter only after it holds the log, so every voter has at least the first
+    // entry.
     let votes = || raft.membership().is_voter(peer).then_some((Term(1), Index(1)));
     let (term, index) = matched.or_else(votes)?;
     Some(Acknowledged { cluster, term, index })
 }
 
-/// Whether the peer's hello shows that this directory is an old copy or a second one.
+/// Whether the peer's hello proves that this node's data directory is an outdated backup or a
+/// clone.
 fn stale_by(cx: &View<'_>, shards: &Shards, hello: &Hello) -> Option<StaleReason> {
     if let Some(start) = hello.remembered
         && !cx.identity.knows_start(start)

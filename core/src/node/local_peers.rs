@@ -33,7 +33,8 @@ pub struct LocalAccess {
 /// The [`LocalAccess`] of each member on this host, including this node.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct LocalPeers {
-    /// Each entry has the number of the start that issued it. A later start replaces it.
+    /// Each entry has the number of the incarnation that issued it. A later incarnation replaces
+    /// it.
     entries: BTreeMap<NodeId, (u64, LocalAccess)>,
 }
 

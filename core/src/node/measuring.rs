@@ -1,5 +1,5 @@
-//! Gathering what every node has measured. It asks, waits for a bounded time, and tells who did not
-//! answer; nothing that is decided rests on it.
+//! Collects statistics from all servers, with a timeout. The results are only reported; no decision
+//! depends on them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,36 +12,36 @@ use crate::raft::Latency;
 use crate::time::Time;
 use crate::wire::Packet;
 
-/// How many may gather at one time.
+/// The maximum number of concurrent collections.
 const GATHERING_MAX: usize = 16;
-/// How many may wait for this node's own measures at one time.
+/// The maximum number of requests waiting for this node's own statistics.
 const OWED_MAX: usize = 64;
 
-/// What comes together for one who asked here.
+/// A collection that was started on this node.
 #[derive(Debug)]
 struct Gathering {
     id: CommandId,
     until: Time,
-    /// Over which link each was asked; `None`: this node itself.
+    /// The servers that have not responded, with the link of each request; `None` for this node.
     waiting: BTreeMap<NodeId, Option<LinkId>>,
     told: BTreeMap<NodeId, Result<Measures, NoMeasures>>,
 }
 
-/// Who waits for this node's own measures.
+/// A requester waiting for this node's statistics.
 #[derive(Clone, Copy, Debug)]
 enum Asker {
-    /// A gathering of this node.
+    /// A local collection, by number.
     Own(u64),
-    /// A peer's.
+    /// A peer's collection.
     Peer { link: LinkId, id: u64 },
 }
 
-/// Questions in both directions.
+/// Outgoing and incoming statistics requests.
 #[derive(Default, Debug)]
 pub(super) struct Measuring {
     last: u64,
     gathering: BTreeMap<u64, Gathering>,
-    /// They are answered together, when the adapter has counted.
+    /// Requesters that all get a response when the adapter delivers the traffic counters.
     owed: Vec<Asker>,
 }
 
@@ -50,7 +50,8 @@ impl Measuring {
         self.gathering.values().map(|gathering| gathering.until).min()
     }
 
-    /// Asks every server, and answers when all have, or the time is up.
+    /// Requests statistics from every server, and replies when all have responded or the timeout
+    /// expires.
     pub(super) fn gather_measures(
         &mut self,
         cx: &mut Context<'_>,
@@ -82,7 +83,6 @@ impl Measuring {
         self.owe_measures(cx, Asker::Own(number));
     }
 
-    /// A peer gathers.
     pub(super) fn on_measure(&mut self, cx: &mut Context<'_>, link: LinkId, peer: NodeId, id: u64) {
         if cx.is_server(peer) {
             self.owe_measures(cx, Asker::Peer { link, id });
@@ -92,7 +92,7 @@ impl Measuring {
     }
 
     fn owe_measures(&mut self, cx: &mut Context<'_>, asker: Asker) {
-        // Beyond the bound they are not told, and find out by their own deadlines.
+        // Requests above the limit are dropped and time out at the requester.
         if self.owed.len() < OWED_MAX {
             self.owed.push(asker);
             if self.owed.len() == 1 {
@@ -101,7 +101,7 @@ impl Measuring {
         }
     }
 
-    /// The adapter has counted what went over the links: all who wait are answered.
+    /// Responds to all waiting requesters now that the traffic counters are available.
     pub(super) fn on_traffic(&mut self, cx: &mut Context<'_>, measures: &Measures) {
         for asker in std::mem::take(&mut self.owed) {
             match asker {
@@ -117,7 +117,7 @@ impl Measuring {
         }
     }
 
-    /// A server tells what it has measured.
+    /// Records one server's statistics.
     pub(super) fn on_measured(
         &mut self,
         cx: &mut Context<'_>,
@@ -133,7 +133,7 @@ impl Measuring {
         self.drive_measuring(cx);
     }
 
-    /// Those that were asked over a link that is gone do not answer any more.
+    /// Marks the servers that were queried over a closed link as unreachable.
     pub(super) fn measuring_link_down(&mut self, link: LinkId) {
         for gathering in self.gathering.values_mut() {
             let lost = gathering.waiting.extract_if(.., |_, over| *over == Some(link));
@@ -142,7 +142,7 @@ impl Measuring {
         }
     }
 
-    /// Answers those for whom all is there, or whose time is up.
+    /// Replies for each collection that is complete or has timed out.
     pub(super) fn drive_measuring(&mut self, cx: &mut Context<'_>) {
         let now = cx.now;
         if self.gathering.is_empty() {
@@ -158,7 +158,7 @@ impl Measuring {
 }
 
 impl Node {
-    /// What this node has measured of its own side, with what its adapter has counted.
+    /// This node's statistics, combined with the adapter's `traffic` counters.
     #[must_use]
     pub fn measures(&self, now: Time, traffic: Vec<(NodeId, Traffic)>) -> Measures {
         let peers_max = Measures::PEERS_MAX;

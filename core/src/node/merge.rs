@@ -1,5 +1,7 @@
-//! Two clusters of one name meet (DESIGN §4.3). The one that survives offers to absorb the other
-//! and only then asks it to dissolve; members of the other act on the committed entry alone.
+//! Merges two clusters of the same group that discover each other.
+//!
+//! The surviving cluster first commits an offer to absorb the other, and only then asks it to
+//! dissolve. Members of the other cluster act only on the committed dissolution.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -16,21 +18,21 @@ use crate::raft::Payload;
 use crate::time::Time;
 use crate::wire::{Packet, Request, Response};
 
-/// How long a coordinator stays to tell its members of the dissolution.
+/// How long the coordinator keeps running to replicate the dissolution to its members.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// An offer to another cluster.
+/// An offer to absorb another cluster.
 #[derive(Clone, Copy, Debug)]
 struct Offer {
     asked: Option<(u64, LinkId)>,
-    /// When the other cluster was last asked to dissolve, unless it has refused since: it may have
-    /// done so, or may still.
+    /// When the other cluster was last asked to dissolve, unless it has refused since. While set,
+    /// it may have dissolved or may still do so.
     open_since: Option<Time>,
     next: Time,
-    /// When the other cluster was last seen able to decide; an offer to one that is gone, or that
-    /// has lost its quorum, is withdrawn.
+    /// When the other cluster last had a coordinator. The offer is withdrawn if that cluster
+    /// disappears or loses its quorum.
     seen: Time,
-    /// The entry that takes it back, as long as that may still be applied.
+    /// The log entry that withdraws the offer, once proposed.
     withdrawal: Option<(Index, Term)>,
 }
 
@@ -44,7 +46,7 @@ impl Offer {
 pub(super) struct Merge {
     offers: BTreeMap<ClusterId, Offer>,
     pub split_with: BTreeMap<ClusterId, Option<Rejection>>,
-    /// The cluster has dissolved; this node goes at that time at the latest.
+    /// Set once the cluster has dissolved: the deadline for this node to stop.
     pub dissolved: Option<Time>,
     pub resolver: Resolver,
     pub inspections: Inspections,
@@ -64,25 +66,31 @@ impl Merge {
     }
 }
 
-/// Another cluster of this name, as one of its members describes it.
+/// Another cluster of the same group, as reported by its most up-to-date connected member.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Other {
     pub cluster: ClusterId,
     pub version: ConfigVersion,
-    /// How many it has, or keeps the names of.
+    /// The number of databases, including reserved ones.
     pub databases: u32,
     servers: u32,
     pub coordinator: Option<(NodeId, SocketAddr)>,
-    /// What it has on record of this one.
+    /// What the other cluster has recorded about this one.
     pub says: Option<Absorption>,
 }
 
 impl Node {
-    /// Whether this node's cluster would go on if it met `other`: the one with databases; if both have
-    /// some the one that has several servers, for one server brings what it has; if none has any the one
-    /// that was recovered from the other, whose servers come by themselves; else the smaller id.
-    /// `None`: both hold databases and have several servers. One that keeps names counts as one with
-    /// databases: it does not dissolve before their holder has come, and that may be never.
+    /// Whether this cluster survives a merge with `other`.
+    ///
+    /// - If only one has databases, that one survives.
+    /// - If both have, the one with several servers survives, because a single server can import
+    ///   its databases. `None` if both have several servers.
+    /// - If neither has, a recovered cluster survives its predecessor, whose servers follow
+    ///   individually.
+    /// - Otherwise the smaller id survives.
+    ///
+    /// Reserved databases count: a cluster cannot dissolve before the importing server arrives,
+    /// which may never happen.
     pub(super) fn survives(&self, other: &Other) -> Option<bool> {
         let document = self.document.as_ref()?;
         match (document.databases_promised() == 0, other.databases == 0) {
@@ -104,12 +112,12 @@ impl Node {
         self.document.as_ref()?.absorbed.get(&cluster).copied()
     }
 
-    /// Whether this cluster was recovered from that one.
+    /// Whether this cluster was created from `cluster` by `recover --unsafe`.
     fn has_given_up(&self, cluster: ClusterId) -> bool {
         self.has_on_record(cluster) == Some(Absorption::Abandoned)
     }
 
-    /// Whether a cluster is about that this one would itself dissolve into.
+    /// Whether this cluster expects to dissolve into one of `others`.
     fn is_to_go(&self, others: &BTreeMap<ClusterId, Other>) -> bool {
         self.merge.resolver.plan().is_some()
             || others.values().any(|o| o.coordinator.is_some() && self.survives(o) == Some(false))
@@ -141,12 +149,12 @@ impl Node {
         others
     }
 
-    /// The coordinator's part: offer, ask, withdraw.
+    /// Makes, pursues and withdraws absorption offers. Runs on the coordinator.
     pub(super) fn drive_merge(&mut self) {
         let others = self.others();
         let now = self.now;
         for other in others.values() {
-            // One that brings databases asks by itself.
+            // A cluster with databases requests a reservation on its own initiative.
             if self.survives(other) == Some(true) && other.databases == 0 {
                 self.offer(other, &others);
             }
@@ -158,7 +166,8 @@ impl Node {
         let Some(document) = self.document.clone() else { return };
         match document.absorbed.get(&other.cluster) {
             None => {
-                // Not to one that cannot decide: the offer would only bind this cluster.
+                // An offer to a cluster without a coordinator would only keep this one from
+                // dissolving.
                 let able = other.coordinator.is_some();
                 if able && !self.is_to_go(others) && !self.merge.offers.contains_key(&other.cluster)
                 {
@@ -204,9 +213,10 @@ impl Node {
         self.send_packet(link, &Packet::Request { id, request });
     }
 
-    /// Whether this cluster, asked by `into`, may dissolve. Crossed offers: the larger id withdraws. Nor
-    /// does it go to one from which it was recovered and that holds nothing: whose servers come here, each
-    /// by itself, and nobody would be left.
+    /// Decides whether this cluster may dissolve at the request of `into`.
+    ///
+    /// If both made an offer, the larger id withdraws. A recovered cluster never dissolves into its
+    /// empty predecessor: that cluster's servers move here individually, so none would be left.
     pub(super) fn may_dissolve(&mut self, into: ClusterId) -> Result<(), Rejection> {
         let Some(document) = &self.document else { return Err(Rejection::NotFounding) };
         let offered = document.absorbed.get(&into) == Some(&Absorption::Offered);
@@ -222,7 +232,7 @@ impl Node {
         Ok(())
     }
 
-    /// The answer to a request to dissolve. Returns whether `id` was one.
+    /// Handles the response to a dissolve request. Returns false if `id` is not such a request.
     pub(super) fn on_merge_response(
         &mut self,
         _from: NodeId,
@@ -249,11 +259,11 @@ impl Node {
             Response::Refused(Rejection::Dissolved { into })
                 if Some(*into) == self.identity.cluster =>
             {
-                // It had done so already, and the answer was lost.
+                // The cluster had already dissolved, and the first response was lost.
                 sometimes!(DissolvedUnheard);
                 let _ = self.propose(&ConfigCommand::Absorbed { cluster });
             }
-            // Another cluster was faster: its servers are found there.
+            // It dissolved into a third cluster, which its servers join.
             Response::Refused(Rejection::Dissolved { .. }) => self.withdraw(cluster),
             Response::Refused(Rejection::HoldsDatabases) => self.withdraw(cluster),
             Response::Refused(Rejection::Absorbing) if self.identity.cluster > Some(cluster) => {
@@ -264,7 +274,7 @@ impl Node {
         true
     }
 
-    /// A cluster for which names are kept has ended as an empty one: nobody will bring them.
+    /// Releases the reservation of a cluster that will import nothing.
     fn expect_nothing_of(&mut self, cluster: ClusterId) {
         let awaited = self.document.as_ref().and_then(|document| document.bringing.get(&cluster));
         if let Some(attempt) = awaited.map(|bringing| bringing.attempt) {
@@ -272,8 +282,8 @@ impl Node {
         }
     }
 
-    /// Takes an offer back. Once only: until the entry is applied the document lists the offer still,
-    /// and on a slow disk that may be long.
+    /// Proposes withdrawing an offer, once. The configuration lists the offer until the entry is
+    /// applied, which can take long on a slow disk.
     fn withdraw(&mut self, cluster: ClusterId) {
         if self.is_withdrawing(cluster) {
             return;
@@ -289,8 +299,8 @@ impl Node {
         withdrawal.is_some_and(|entry| self.is_open(entry))
     }
 
-    /// Takes back offers to clusters that are no longer seen, or that this one would dissolve into, and
-    /// all that would keep it from dissolving into a third.
+    /// Withdraws offers to clusters that have disappeared or would now survive, and all offers if
+    /// this cluster expects to dissolve.
     fn withdraw_stale_offers(&mut self, now: Time, others: &BTreeMap<ClusterId, Other>) {
         let Some(document) = self.document.clone() else { return };
         let limit = self.config.timings.max_no_heartbeat;
@@ -304,20 +314,21 @@ impl Node {
                 self.expire_empty_reservation(*cluster, others);
             }
             if document.bringing.contains_key(cluster) {
-                continue; // Not this one's to take back.
+                continue; // Only the importing cluster or an operator releases a reservation.
             }
             let offer = self.merge.offers.entry(*cluster);
             let offer = *offer.or_insert(Offer::new(now));
             let gone = now.since(offer.seen) > limit;
             let lost = others.get(cluster).is_some_and(|o| self.survives(o) == Some(false));
-            // Not while it may be dissolving: two clusters would end in each other.
+            // Keep the offer while the other cluster may be dissolving, or each could dissolve into
+            // the other.
             let open = offer.open_since.is_some_and(|at| now.since(at) <= limit);
             if (gone || lost || to_go) && !open {
                 self.withdraw(*cluster);
             }
         }
         let absorbed = |cluster: &ClusterId| document.absorbed.contains_key(cluster);
-        // An offer whose entry was refused or lost is made again.
+        // Forget offers whose entry was rejected or lost, so that they are made again.
         let open = |o: &Offer| o.withdrawal.is_none() && now.since(o.seen) < limit;
         self.merge.offers.retain(|c, offer| absorbed(c) || open(offer));
     }
@@ -339,8 +350,8 @@ impl Node {
         }
     }
 
-    /// What was said of this cluster while it was not known here whether it brings something is heeded
-    /// once that is known.
+    /// Rechecks peers' reports that this cluster has dissolved. A report is ignored while this node
+    /// may still have databases to import.
     pub(super) fn follow_dissolutions(&mut self) {
         let peers = self.links.peers();
         let said = peers.iter().map(|(peer, (_, info))| (*peer, info.your_cluster));
@@ -352,7 +363,7 @@ impl Node {
         }
     }
 
-    /// Every member reports a split that it sees, whoever coordinates.
+    /// Emits an event for each newly detected split. Runs on every member.
     pub(super) fn watch_split(&mut self) {
         let others = self.clusters_behind(|_| true);
         let split = others.values().filter_map(|other| {
@@ -375,7 +386,8 @@ impl Node {
         self.merge.split_with = split;
     }
 
-    /// Whether one of the two goes on although the other has its end on record.
+    /// Detects that one of the two clusters is still running although the other has recorded it as
+    /// dissolved.
     fn belies(&self, other: &Other) -> Option<Rejection> {
         let ended = Some(Absorption::Done);
         let this = other.says == ended && self.goes_on();
@@ -384,7 +396,7 @@ impl Node {
         (this || that).then_some(Rejection::EndedOnRecord)
     }
 
-    /// The document says that this cluster has ended.
+    /// Schedules this node's stop after the dissolution was applied.
     pub(super) fn on_dissolved(&mut self) {
         if self.merge.dissolved.is_none() {
             let leads = self.raft.as_ref().is_some_and(|raft| raft.is_leader());
@@ -393,7 +405,8 @@ impl Node {
         }
     }
 
-    /// Goes, once the cluster has dissolved and the members have been told.
+    /// Stops the node of a dissolved cluster, once the members have disconnected or the linger time
+    /// is over.
     pub(super) fn go_if_dissolved(&mut self) {
         let Some(until) = self.merge.dissolved else { return };
         let told = self.raft.as_ref().is_some_and(|raft| {
@@ -404,7 +417,7 @@ impl Node {
             return;
         }
         if self.state == State::Leaving {
-            // The next start finds the end of the cluster in its log, and goes on from there.
+            // The next start finds the dissolution in the log and continues from there.
             self.finish_leaving(StopReason::Left);
             return;
         }
@@ -423,8 +436,8 @@ impl Node {
         });
     }
 
-    /// Whether this cluster holds a database or keeps the name of one, or may: an entry that says so may
-    /// be committed without this node's knowing.
+    /// Whether this cluster has or reserves a database. Unapplied entries count, because they may
+    /// be committed without this node's knowledge.
     fn may_hold_databases(&self) -> bool {
         let applied = self.document.as_ref().is_some_and(|d| d.databases_promised() > 0);
         applied
@@ -443,29 +456,33 @@ impl Node {
             })
     }
 
-    /// Whether this cluster can decide, as far as this node knows, or could a moment ago.
+    /// Whether this cluster has a leader or had one recently.
     fn may_decide(&self) -> bool {
         self.reported.quorum_lost_for(self.now) <= self.config.timings.max_no_heartbeat
     }
 
-    /// Whether this cluster goes on with its databases, whoever says that it has ended. An old copy of a
-    /// server's directory, of a time when that server decided alone, may have ended in its name. Had this
-    /// log come to its end, whoever leads it would know: a real straggler finds no leader, or one that
-    /// has lost its quorum and resigns. Of one that votes alone nothing tells it from such a copy.
+    /// Whether this cluster is evidently running with databases, whatever a peer claims.
+    ///
+    /// An old clone of a data directory, from a time when its server was the only voter, may have
+    /// dissolved under this cluster's id. A real straggler finds no leader, or one that has lost
+    /// its quorum and steps down. A sole voter cannot tell itself from such a clone, so it does not
+    /// count as running.
     fn goes_on(&self) -> bool {
         let several = self.raft.as_ref().is_some_and(|raft| raft.membership().voters().len() > 1);
         several && self.may_decide() && self.may_hold_databases()
     }
 
-    /// Whether that cluster may be dissolving into this one.
+    /// Whether `cluster` may be dissolving into this one.
     fn may_take_in_all_of(&self, cluster: ClusterId) -> bool {
         self.has_on_record(cluster) == Some(Absorption::Offered) && self.may_decide()
     }
 
-    /// A peer of another cluster says that this one has ended: a straggler follows. That it has
-    /// dissolved rests on a committed entry, which is legal only without databases, whatever an old
-    /// document here still lists, unless this cluster shows that it goes on; one that was abandoned may
-    /// have them.
+    /// Makes a straggler follow when a peer in another cluster reports that this cluster has ended.
+    ///
+    /// A reported dissolution rests on a committed entry, which is valid only if no database is
+    /// left behind. It therefore overrides an outdated local configuration, unless this cluster is
+    /// evidently still running. An abandoned cluster may still have databases, so its nodes follow
+    /// only if it has none.
     pub(super) fn follow_dissolution(&mut self, peer: NodeId) {
         let Some(info) = self.links.info(peer) else { return };
         let (Some(from), Some(into)) = (self.identity.cluster, info.cluster) else { return };
@@ -480,7 +497,7 @@ impl Node {
         };
         let still = !matches!(self.state, State::Leaving | State::Left | State::Founding);
         if self.may_yet_bring() {
-            return; // Its own log will say so, if it is the one that holds the databases.
+            return; // If this node holds the databases, its own log will report the dissolution.
         }
         if from != into && still {
             let said = self.links.hello(peer).map(|hello| hello.addresses.node);

@@ -97,7 +97,7 @@ pub struct Node {
     now: Time,
     out: VecDeque<Output>,
     stopped: bool,
-    /// Why it stops, until all that this input caused has gone out before it.
+    /// The stop reason, held back so that [`Output::Stop`] is the last output of the current input.
     stopping: Option<StopReason>,
 
     identity: LocalIdentity,
@@ -106,7 +106,7 @@ pub struct Node {
 
     raft: Option<Raft>,
     document: Option<Arc<Configuration>>,
-    /// What others have sent it of theirs: see `present`.
+    /// The configuration that peers relayed after this node's removal: see [`Node::present`].
     told: Option<Arc<Configuration>>,
 
     reported: report::Reported,
@@ -134,8 +134,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// A node on the directory that holds `recovered`, with one random stream from `seed`.
-    /// Its first outputs are there at once.
+    /// Creates a node from the `recovered` storage state. All its randomness derives from `seed`.
+    /// The first outputs are available immediately.
     #[must_use]
     pub fn new(config: NodeConfig, recovered: Recovered, seed: [u8; 32], now: Time) -> Self {
         let mut rng = ChaCha8Rng::from_seed(seed);
@@ -159,7 +159,7 @@ impl Node {
             document: None,
             told: None,
             reported: report::Reported::default(),
-            links: links::Links::remembering(peer_starts),
+            links: links::Links::new(peer_starts),
             local_peers,
             twins: twin::Twins::default(),
             sqlite_versions: sqlite_versions::SqliteVersions::default(),
@@ -186,7 +186,7 @@ impl Node {
         if member {
             let configuration = logs.remove(&LogId::CONFIGURATION).unwrap_or_default();
             if configuration.damaged {
-                // What it says of shards is old at best, and their logs may lack the end as well.
+                // The shard list may be outdated, and the shards' logs may be truncated too.
                 logs.values_mut().for_each(|log| log.damaged = true);
             }
             node.shards = shards::Shards::holding(logs);
@@ -197,7 +197,7 @@ impl Node {
         node
     }
 
-    /// One thing happened, at `now`. Drain [`Node::poll_output`] afterwards.
+    /// Processes one input at time `now`. The caller must drain [`Node::poll_output`] afterwards.
     pub fn handle(&mut self, now: Time, input: Input) {
         if self.stopped {
             return;
@@ -214,7 +214,7 @@ impl Node {
         self.settle();
     }
 
-    /// The next thing to do; `None` when all is drained.
+    /// The next output, or `None` when all are drained.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.out.pop_front()
     }
@@ -225,52 +225,52 @@ impl Node {
         self.schedule.due()
     }
 
-    /// Its id.
+    /// The node id.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.identity.node
     }
 
-    /// Where it is in its life.
+    /// The lifecycle state.
     #[must_use]
     pub fn state(&self) -> State {
         self.state
     }
 
-    /// Its replica of the configuration log, once there is one.
+    /// The local Raft instance of the configuration log, once the node has a cluster.
     #[must_use]
     pub fn configuration_log(&self) -> Option<&Raft> {
         self.raft.as_ref()
     }
 
-    /// Its copy of the shard with that log, if it holds one.
+    /// The local copy of the shard with this log, if any.
     #[must_use]
     pub fn shard(&self, log: LogId) -> Option<&crate::shard::Shard> {
         self.shards.shard(log)
     }
 
-    /// What clients are told at the moment; `None`: it is in no cluster.
+    /// The cluster layout for clients; `None` until the node has a configuration.
     #[must_use]
     pub fn layout(&self) -> Option<crate::client::Layout> {
         let document = self.document.as_deref()?;
         Some(crate::client::Layout::of(document, &self.shards.owners))
     }
 
-    /// The configuration it has applied.
+    /// The applied cluster configuration.
     #[must_use]
     pub fn configuration(&self) -> Option<&Arc<Configuration>> {
         self.document.as_ref()
     }
 
-    /// The cluster it belongs to, if that is durable.
+    /// The cluster id, once it is durable.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
         self.identity.known_cluster()
     }
 
     fn route(&mut self, input: Input) {
-        // Whatever is not named here may concern anything. Packets, and what is durable, are looked
-        // at by those who read them.
+        // The inputs in the first group usually affect only shards. Their handlers set the flag
+        // when needed.
         let dirty = match &input {
             Input::Timer
             | Input::Packet { .. }
@@ -345,11 +345,12 @@ impl Node {
         }
         let Some(held) = self.links.all.get_mut(&link) else { return };
         let packet = wire::decode_packet(bytes);
-        // What an older release does not know it cannot read.
+        // When emulating an older release, treat newer packets as undecodable.
         let known = packet.ok().filter(|packet| packet.protocol() <= self.config.protocol);
         let Some(packet) = known else {
             self.counters.packets_bad += 1;
-            // A member may be of a later release: all else that it sends is not to be lost with this.
+            // An accepted peer may run a newer release. Keep the link, so that its other packets
+            // are not lost.
             if !held.accepted {
                 self.close(link);
             }
@@ -358,13 +359,13 @@ impl Node {
         held.heard = self.now;
         let (peer, accepted) = (held.peer, held.accepted);
         let theirs = held.info.as_ref().and_then(|info| info.cluster);
-        // Whoever has gone over to another cluster is not there, however loud.
+        // A peer that has moved to another cluster does not count as alive in this one.
         let foreign = theirs.is_some() && self.raft.is_some() && theirs != self.identity.cluster;
         if accepted && !foreign {
             self.detector.heard(peer, self.now);
         }
-        // Log messages of voters change nothing that the coordinator's duties look at, beyond what
-        // its timer covers; they are the bulk of all packets.
+        // Routine packets are most of the traffic. They change nothing that the coordinator must
+        // react to before its next timer.
         let routine = match &packet {
             Packet::Alive { .. } => true,
             Packet::Raft { .. } => {
@@ -386,7 +387,7 @@ impl Node {
         if !routine {
             self.coordinator.look_again();
         }
-        // The coordinator's duties are among what is left out of a calm node.
+        // An idle node skips the coordinator's tasks, so mark the cluster state dirty.
         let configuration =
             matches!(&packet, Packet::Raft { log, .. } if *log == LogId::CONFIGURATION);
         if configuration || !routine {
@@ -402,7 +403,7 @@ impl Node {
                     self.refresh_all_terms();
                 }
             }
-            // All else only from a peer whose start is remembered here.
+            // All other packets require that the peer's incarnation is durably recorded.
             _ if !accepted => self.counters.messages_dropped += 1,
             Packet::Info(info) => {
                 let leaving = info.leaving;
@@ -515,7 +516,9 @@ impl Node {
                     self.schedule.dial_at(self.now);
                     self.send_hellos();
                 }
-                Then::Remembered { link, peer, start } => self.remembered(link, peer, start),
+                Then::Remembered { link, peer, start } => {
+                    self.on_incarnation_persisted(link, peer, start)
+                }
                 Then::Founded => self.on_founded(),
                 Then::Joined => self.identity.mark_cluster_durable(),
                 Then::Begun(log) => self.on_begun(log),
@@ -523,7 +526,8 @@ impl Node {
         }
     }
 
-    /// Later than every timer said: the process was paused, and its suspicions are void.
+    /// Detects a pause of the process from a late input, and keeps it from counting as silence of
+    /// the peers.
     fn notice_pause(&mut self) {
         let now = self.now;
         let late = self.schedule.due().map_or(Duration::ZERO, |due| now.since(due));
@@ -551,7 +555,7 @@ impl Node {
         self.raft = Some(self.new_replica(LogId::CONFIGURATION, recovered));
     }
 
-    /// This node's replica of a log.
+    /// Creates the local Raft instance of a log.
     fn new_replica(&mut self, log: LogId, recovered: RecoveredLog) -> Raft {
         if recovered.damaged {
             self.out.push_back(Output::Event(Event::Damaged { log }));

@@ -1,7 +1,7 @@
-//! Orders of operators for a whole copy in the place of one that is in order.
+//! Tracks operator requests for a full resync of a healthy copy.
 //!
-//! The copy goes on serving until its successor is there, so that nothing of its state tells whether the
-//! order was carried out: the generation does, and what is kept here of an order that came to nothing.
+//! The copy keeps serving until it is replaced, so its state does not show the outcome. Success
+//! shows as a new generation, and failures are recorded here.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,42 +11,41 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{Generation, LogId};
 use crate::time::Time;
 
-/// An order lapses after so long in which this node could have taken a copy, and no server could give
-/// one: none need ever hold as much, and one that came much later would serve it unexpectedly.
+/// A request expires after this long without a donor, counting only time in which this node could
+/// receive. A donor may never catch up with this copy, and a much later resync would surprise the
+/// operator.
 const ORDERED: Duration = Duration::from_secs(30);
 
-/// What has become of an order for a whole copy in the place of one that is in order.
+/// The status of an operator's request for a full resync.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CopyOrder {
-    /// It stands: the copy is fetched when it is its turn and a server can give one.
+    /// Pending: the transfer starts when a transfer slot and a donor are available.
     Stands,
-    /// It came to nothing, for this reason, and the copy is still the one that it was.
+    /// The resync failed for this reason. The copy is unchanged.
     Failed(String),
 }
 
-/// What a node says of a copy of its own to those who ask it, beside what it tells all.
+/// Details about a local copy that appear in this node's status but not in its reports to peers.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct OwnCopy {
-    /// The copy that is live: another one after each whole copy that was fetched.
+    /// The live generation. It changes with every installed snapshot.
     pub generation: Option<Generation>,
-    /// The last order for another one, unless that was carried out.
+    /// The last resync request, unless it succeeded.
     pub order: Option<CopyOrder>,
 }
 
-/// An order that stands.
 #[derive(Debug)]
 struct Standing {
     lapses: Time,
-    /// What the last server that was asked has said.
+    /// The error from the last donor tried.
     refused: Option<String>,
 }
 
-/// The orders of a node.
+/// Pending and failed resync requests, by shard.
 #[derive(Default, Debug)]
 pub(super) struct Orders {
     standing: BTreeMap<LogId, Standing>,
-    /// Those that came to nothing, and why.
     failed: BTreeMap<LogId, String>,
 }
 
@@ -60,13 +59,13 @@ impl Orders {
         self.standing.contains_key(&log)
     }
 
-    /// It is carried out, or what it was about is gone.
+    /// Forgets the request after it succeeded or its shard was dropped.
     pub(super) fn end(&mut self, log: LogId) {
         self.standing.remove(&log);
         self.failed.remove(&log);
     }
 
-    /// It comes to nothing. Answers whether there was one.
+    /// Marks the pending request as failed. Returns whether there was one.
     pub(super) fn fail(&mut self, log: LogId, reason: &str) -> bool {
         let stood = self.standing.remove(&log).is_some();
         if stood {
@@ -75,25 +74,25 @@ impl Orders {
         stood
     }
 
-    /// A server gives no copy, or not to the end.
+    /// Records that a donor refused or aborted the transfer.
     pub(super) fn refused(&mut self, log: LogId, reason: &str) {
         if let Some(order) = self.standing.get_mut(&log) {
             order.refused = Some(reason.to_owned());
         }
     }
 
-    /// Its time begins anew.
+    /// Restarts the request's timeout.
     pub(super) fn renew(&mut self, log: LogId, now: Time) {
         if let Some(order) = self.standing.get_mut(&log) {
             order.lapses = now + ORDERED;
         }
     }
 
-    /// Why it lapses, if it does.
+    /// The failure message if the request has expired.
     pub(super) fn lapses(&self, log: LogId, now: Time) -> Option<String> {
         let order = self.standing.get(&log).filter(|order| order.lapses <= now)?;
-        let none = "no other server holds as much as this copy".to_owned();
-        Some(order.refused.clone().unwrap_or(none) + ": the order lapses")
+        let none = "no other server's copy is as up to date as this one".to_owned();
+        Some(order.refused.clone().unwrap_or(none) + "; the resync request expired")
     }
 
     pub(super) fn of(&self, log: LogId) -> Option<CopyOrder> {

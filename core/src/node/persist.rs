@@ -1,4 +1,4 @@
-//! Writes on their way to the disk, and what happens when they are durable.
+//! Batches storage writes and tracks the actions to run when they are durable.
 
 use std::collections::VecDeque;
 
@@ -6,22 +6,23 @@ use crate::ids::{Index, LinkId, LogId, NodeId, PersistId, Start};
 use crate::raft::Ticket;
 use crate::storage::StorageOp;
 
-/// What rests on a write of the node's own (the log's messages are held by the log itself).
+/// An action to run when one of the node's own writes is durable. Raft holds back its own messages
+/// separately.
 #[derive(Clone, Debug)]
 pub(super) enum Then {
-    /// This start of the node is durable: it may be contacted.
+    /// This node's incarnation is durable, so it may contact peers.
     Started,
-    /// A peer's start is remembered: it may be listened to.
+    /// A peer's incarnation is durable, so its link may be accepted.
     Remembered { link: LinkId, peer: NodeId, start: Start },
     /// The first entries of a new cluster are durable.
     Founded,
-    /// The cluster that was joined is durable.
+    /// The id of the joined cluster is durable.
     Joined,
     /// The first entry of a shard's log is durable.
     Begun(LogId),
 }
 
-/// What one log wants durable.
+/// The writes of one Raft log.
 #[derive(Debug)]
 pub(super) struct LogBatch {
     pub log: LogId,
@@ -32,25 +33,25 @@ pub(super) struct LogBatch {
 #[derive(Debug)]
 struct Flight {
     id: PersistId,
-    /// Up to where it says that the configuration log is committed.
+    /// The configuration log's commit index that this batch persists.
     commit: Index,
     tickets: Vec<(LogId, Ticket)>,
     then: Vec<Then>,
 }
 
-/// Writes on their way.
+/// The open batch and the batches in flight.
 #[derive(Default, Debug)]
 pub(super) struct Persist {
     next: PersistId,
     ops: Vec<StorageOp>,
     then: Vec<Then>,
     flights: VecDeque<Flight>,
-    /// Up to where a restart will know the configuration log to be committed.
+    /// The durable commit index of the configuration log, which a restart will recover.
     pub(super) commit: Index,
 }
 
 impl Persist {
-    /// Adds a write to the open batch; `then` happens when it is durable.
+    /// Adds a write to the open batch, with an optional action to run once it is durable.
     pub(super) fn push(&mut self, op: StorageOp, then: Option<Then>) {
         self.ops.push(op);
         self.then.extend(then);
@@ -79,17 +80,18 @@ impl Persist {
         Some((self.next, ops))
     }
 
-    /// The batch `id` is durable.
+    /// Completes batch `id`. Returns its Raft tickets and the actions to run.
     pub(super) fn complete(&mut self, id: PersistId) -> (Vec<(LogId, Ticket)>, Vec<Then>) {
         let flight = self.flights.pop_front();
-        let flight = flight.unwrap_or_else(|| unreachable!("a completion has a batch"));
+        let flight =
+            flight.unwrap_or_else(|| unreachable!("a batch completed, but none was in flight"));
         assert_eq!(flight.id, id, "batches become durable in order");
         self.commit = self.commit.max(flight.commit);
         (flight.tickets, flight.then)
     }
 }
 
-/// Up to where the configuration log is committed, as far as an operation says so.
+/// The configuration log's commit index that `op` records, if any.
 fn commit_said(op: &StorageOp) -> Option<Index> {
     match op {
         StorageOp::HardState { log: LogId::CONFIGURATION, state } => Some(state.commit),

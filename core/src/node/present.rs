@@ -1,9 +1,9 @@
-//! The document as others know it, for a server that is not in it any more.
+//! Relays the cluster configuration to removed servers.
 //!
-//! Only members of its log are told of the configuration. A server that was taken out may be needed by shards
-//! all the same, and even lead them: without the present document it could not have them do without it, would
-//! give no copy to those that were let in since, and would not hear that a database is gone. So whoever has a
-//! link to it sends it the document.
+//! Only members of the configuration log receive its entries, but a removed server may still vote
+//! in shards or even lead them. It needs the current configuration to remove itself from those
+//! shards, to send snapshots to newer servers, and to learn of dropped databases. Every connected
+//! peer therefore sends it the configuration.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::protocol::Protocol;
 use crate::wire::{Info, Packet};
 
 impl Node {
-    /// Sends the document to a peer that was in it and is not any more, once in each version.
+    /// Sends the configuration to a removed peer, once per version.
     pub(super) fn send_document(&mut self, id: LinkId) {
         let (Some(document), Some(cluster)) = (&self.document, self.identity.known_cluster())
         else {
@@ -51,13 +51,13 @@ impl Node {
         }
         let document = Arc::new(document);
         self.told = Some(Arc::clone(&document));
-        // It may be needed by a shard that it has not heard of yet, and have to begin its log.
+        // The removed node may be an initial voter of a shard that it has not heard of yet.
         self.adopt_listed(&document);
         self.shards.hurry_duties(self.now);
     }
 
-    /// The newest committed document that this node knows, and goes by: that of its own log, unless it is
-    /// out and was told of a newer one.
+    /// The newest committed configuration that this node knows: the applied one, or a newer one
+    /// relayed after the node's removal.
     #[must_use]
     pub fn present(&self) -> Option<&Arc<Configuration>> {
         view!(self).present()

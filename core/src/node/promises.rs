@@ -1,11 +1,13 @@
-//! Whoever comes back is told what it has promised to hold.
+//! Detects a data directory that was rolled back and has lost acknowledged log entries.
 //!
-//! Its starts show that a directory is an old copy (see `links`), unless that was made during the last of them. So
-//! a node tells each peer, before it welcomes it, what the peer has acknowledged in the logs that this node leads or
-//! has led: by then it takes nothing more from an earlier start of the peer. And the peer sends it nothing of a log
-//! before it is welcome, so that an old copy is found out before its leader counts it or hands over to it.
+//! Incarnations reveal a restored directory, unless the backup was taken during the last
+//! incarnation. So before it welcomes a peer, a node tells it what the peer acknowledged in the
+//! logs that this node leads or has led. By then the node accepts nothing from the peer's earlier
+//! incarnations. The peer sends no Raft message before it is welcomed, so a rollback is detected
+//! before the leader counts the peer or transfers leadership to it.
 //!
-//! Where no such leader is in reach nobody can tell. Then the old copy may vote, as if a disk had failed unseen.
+//! If no such leader is reachable, the rollback goes undetected and the stale node may vote, as
+//! after silent disk corruption.
 
 use super::Node;
 use super::context::{View, view};
@@ -16,13 +18,13 @@ use crate::raft::{Promise, Raft};
 use crate::wire::{LOGS_MAX, Packet, StaleReason};
 
 impl Node {
-    /// `peer` runs anew, on what its disk holds by now.
+    /// Tells every log that `peer` has restarted from its durable state.
     pub(super) fn peer_restarted(&mut self, peer: NodeId) {
         self.raft.iter_mut().for_each(|raft| raft.restarted(peer));
         self.shards.all.values_mut().for_each(|shard| shard.restarted(peer));
     }
 
-    /// Tells a peer what it has promised.
+    /// Sends a peer the log positions that it has acknowledged.
     pub(super) fn send_promises(&mut self, link: LinkId, peer: NodeId) {
         let understands = self.links.all.get(&link).is_some_and(|l| l.speaks(Protocol::PROMISED));
         let Some(cluster) = self.identity.known_cluster().filter(|_| understands) else { return };
@@ -48,8 +50,8 @@ impl Node {
     }
 }
 
-/// The term that a log of `cluster` is in here, and where it ends. `None`: whatever was acknowledged in it, there
-/// is nothing to hold that against.
+/// The local term and last index of a log of `cluster`. `None` if the local log cannot be compared
+/// with past acknowledgements.
 pub(super) fn end_of(
     cx: &View<'_>,
     shards: &Shards,
@@ -58,11 +60,12 @@ pub(super) fn end_of(
 ) -> Option<(Term, Index)> {
     let nothing = (Term::ZERO, Index::ZERO);
     let Some(own) = cx.identity.known_cluster() else {
-        // Nothing is acknowledged before the cluster is durable, and no directory loses that.
+        // A node acknowledges nothing before its cluster id is durable, and never loses that id
+        // legitimately.
         return Some(nothing);
     };
     let end = |raft: &Raft| (!raft.abstains()).then(|| (raft.term(), raft.last_index()));
-    // What it can read of a damaged configuration may be too old to tell which logs are gone.
+    // A corrupt configuration log may be too outdated to show which shards were dropped.
     let configuration = cx.raft.filter(|_| own == cluster).and_then(end)?;
     if log == LogId::CONFIGURATION {
         return Some(configuration);
@@ -74,7 +77,7 @@ pub(super) fn end_of(
         let (last, term) = recovered.end();
         return (!recovered.damaged).then(|| (term.max(recovered.hard_state.term), last));
     }
-    // The log of a dropped database goes once a restart is sure to know of that.
+    // The log of a dropped shard is deleted only after the drop is durable.
     let is_dropped = cx.document.is_some_and(|own| own.is_dropped(log));
     (!is_dropped).then_some(nothing)
 }

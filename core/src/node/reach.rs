@@ -1,4 +1,4 @@
-//! Whether anybody can be reached who could run a transaction, and who is missing.
+//! Determines whether a shard's quorum is reachable, and which voters are missing.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use crate::ids::{LogId, NodeId};
 use crate::raft::Quorum;
 use crate::shard::ShardError;
 
-/// Whether those in reach could not decide in the shard's log, as far as this node knows it.
+/// Whether the reachable nodes are known not to form a quorum of the shard's log.
 pub(super) fn is_out_of_reach(cx: &View<'_>, shards: &Shards, log: LogId) -> bool {
     let me = cx.id();
     let here = |node: NodeId| node == me || cx.links.usable(node).is_some();
@@ -19,11 +19,11 @@ pub(super) fn is_out_of_reach(cx: &View<'_>, shards: &Shards, log: LogId) -> boo
     let shard = cx.document.and_then(|document| document.shard_of(log));
     let masters: Vec<NodeId> =
         shard.into_iter().flat_map(ShardRef::masters).map(|(node, _)| node).collect();
-    // Half of them may be enough, which only they know.
+    // Half may be enough with the tie-breaker, which only members of the log know.
     masters.iter().filter(|node| here(**node)).count() * 2 < masters.len()
 }
 
-/// Why nobody could be asked until the time was up.
+/// The error for a request that found no server to run it.
 pub(super) fn why_nobody(cx: &View<'_>, shards: &Shards, log: LogId) -> ShardError {
     let Some(document) = cx.document else { return ShardError::TimedOut };
     let Some(shard) = document.shard_of(log) else { return ShardError::TimedOut };

@@ -33,8 +33,8 @@ pub enum ReadyFor {
 /// Why a node is not ready. Names no database, because the check is unauthenticated.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum NotReady {
-    /// A log is damaged.
-    #[error("damaged: part of a log is unreadable")]
+    /// A log is corrupt.
+    #[error("a log on this node is corrupt; see `quorate status`")]
     Damaged,
     /// The node is starting or stopping.
     #[error("not an active member: {0}")]

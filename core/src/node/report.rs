@@ -1,4 +1,4 @@
-//! What a node tells: peers, clients and people.
+//! Builds the `Info` packets for peers and the status for operators, and tracks quorum loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use crate::raft::Raft;
 use crate::time::Time;
 use crate::wire::{Info, Packet};
 
-/// What every [`Info`] of a node is made of; while it is the same, there is nothing to tell.
+/// The state that every [`Info`] derives from. Peers need an update only when it changes.
 #[derive(Clone, PartialEq, Debug)]
 struct Basis {
     cluster: Option<ClusterId>,
@@ -25,7 +25,7 @@ struct Basis {
     clashes: BTreeMap<ClusterId, Rejection>,
 }
 
-/// Of a leader: the entry of the membership in force, once that is committed and not joint.
+/// On a leader: the index of the current membership, if it is committed and not joint.
 fn settled_membership(raft: &Raft) -> Option<Index> {
     let settled = !raft.membership().is_joint() && raft.membership_index() <= raft.commit();
     (raft.is_settled_leader() && settled).then(|| raft.membership_index())
@@ -40,7 +40,7 @@ pub(super) struct Reported {
 }
 
 impl Reported {
-    /// How long there has been no coordinator to be seen from here.
+    /// How long this node has known no coordinator.
     pub(super) fn quorum_lost_for(&self, now: Time) -> Duration {
         self.leaderless_since.map_or(Duration::ZERO, |since| now.since(since))
     }
@@ -71,7 +71,7 @@ impl Reported {
 }
 
 impl Node {
-    /// Whether what this node tells its peers has changed since it was last asked.
+    /// Whether the inputs of this node's `Info` changed since the last call.
     pub(super) fn news(&mut self) -> bool {
         let basis = Basis {
             cluster: self.identity.known_cluster(),
@@ -85,8 +85,8 @@ impl Node {
         self.reported.update_basis(basis)
     }
 
-    /// The logs led here that do without `peer`, once it is out of the configuration: it may be waiting
-    /// for that to stop.
+    /// The logs led by this node that have committed the exclusion of a removed `peer`. The peer
+    /// may be waiting for that before it stops.
     fn released(&self, peer: NodeId, theirs: Option<&Info>) -> BTreeSet<LogId> {
         let own = self.identity.known_cluster();
         let was_here = own.is_some() && theirs.is_some_and(|info| info.cluster == own);
@@ -98,7 +98,7 @@ impl Node {
         self.logs().filter(|(_, raft)| without(raft)).map(|(log, _)| log).collect()
     }
 
-    /// Tells servers that are out of the configuration of the shards that do without them by now.
+    /// Tells removed servers which logs no longer need them.
     pub(super) fn tell_released(&mut self) {
         let out = self.links.all.iter().filter(|(_, link)| !view!(self).is_server(link.peer));
         let out: Vec<LinkId> = out.map(|(id, _)| *id).collect();
@@ -143,7 +143,7 @@ impl Node {
         self.send_local_peers(id);
     }
 
-    /// Tells every peer what has changed since it was last told.
+    /// Sends an `Info` to every peer for which it has changed.
     pub(super) fn send_infos(&mut self) {
         let links: Vec<LinkId> = self.links.all.keys().copied().collect();
         for link in links {
@@ -151,8 +151,8 @@ impl Node {
         }
     }
 
-    /// Why nothing can be decided, as seen from here; `None` while there is a coordinator, or while
-    /// there has not been one for too short a time to tell.
+    /// Describes the missing quorum. `None` while there is a coordinator, or while an ordinary
+    /// election could explain its absence.
     #[must_use]
     pub(super) fn no_quorum(&self) -> Option<NoQuorum> {
         let raft = self.raft.as_ref()?;
@@ -162,12 +162,12 @@ impl Node {
             return None;
         }
         if self.was_expelled() && self.is_released_from(LogId::CONFIGURATION) {
-            return None; // The others decide without it, and do not tell it how.
+            return None; // The cluster continues without this node, which no longer hears from the leader.
         }
         let me = self.id();
         let here = |node: NodeId| {
             let heard = self.detector.last(node).is_some_and(|at| self.now.since(at) < limit);
-            // One whose log is damaged is there and cannot vote.
+            // A node with a corrupt log cannot vote, so it counts as missing.
             node == me || heard && !self.links.info(node).is_some_and(|info| info.damaged)
         };
         let name =
@@ -189,7 +189,7 @@ impl Node {
         })
     }
 
-    /// Tells when the quorum is lost, when those missing change, and when it is back.
+    /// Emits an event when the quorum is lost or restored, or the missing voters change.
     pub(super) fn watch_quorum(&mut self) {
         let now = self.now;
         let leaderless = self.raft.as_ref().is_some_and(|raft| raft.leader().is_none());
@@ -198,7 +198,7 @@ impl Node {
         self.out.extend(event.map(Output::Event));
     }
 
-    /// What this node knows, for people.
+    /// This node's status, for operators.
     #[must_use]
     pub fn status(&self, now: Time) -> Status {
         let raft = self.raft.as_ref();

@@ -11,22 +11,22 @@ use crate::ids::{Index, NodeId};
 use crate::raft;
 use crate::wire::Request;
 
-/// Why no entry takes a command that the document would: databases that are brought may come with very many
-/// rules.
+/// Rejects a command that does not fit in a log entry. Imported databases can have very many rules.
 pub(super) fn too_large(said: &Bytes) -> Option<Rejection> {
     let (bytes, max) = (said.len(), raft::ENTRY_BYTES_MAX);
     (bytes > max).then_some(Rejection::DocumentFull { bytes, max })
 }
 
-/// Whether `from` may ask for this: everybody may knock, only servers may change something, and
-/// only what an operator could change, or who leads a shard tells of it; only another cluster's server speaks for that cluster.
+/// Whether `from` may make this request. Any node may ask to join. Only servers may make operator
+/// changes, and only nodes of this cluster may report as a shard's leader. A merge request must
+/// come from a member of the cluster that it names.
 pub(super) fn may_ask(cx: &View<'_>, from: NodeId, what: &Request) -> bool {
     let is_server = cx.is_server(from);
     match what {
         Request::Join { .. } => true,
         Request::Leave => is_server,
         Request::Change(ConfigCommand::SetCopy { .. } | ConfigCommand::Born { .. }) => {
-            // Who was taken out may lead a shard until others can.
+            // A removed server may lead a shard until another can take over.
             let known = cx.identity.known_cluster();
             is_server || cx.links.info(from).is_some_and(|info| info.cluster == known)
         }
@@ -40,8 +40,9 @@ pub(super) fn may_ask(cx: &View<'_>, from: NodeId, what: &Request) -> bool {
     }
 }
 
-/// A server that is away gives its name to one that joins under it: its disk was lost. One that is here
-/// is only about to stop, and may hold what nobody else does.
+/// Rejects a join under the name of a connected server. A new node may replace a server that is
+/// away, whose disk is presumed lost. A connected one is only shutting down and may hold the last
+/// copy of a shard.
 pub(super) fn name_in_use(cx: &View<'_>, command: &ConfigCommand) -> Option<Rejection> {
     let ConfigCommand::Join { node, name, .. } = command else { return None };
     let (holder, server) = cx.document?.by_name(name)?;
@@ -50,7 +51,8 @@ pub(super) fn name_in_use(cx: &View<'_>, command: &ConfigCommand) -> Option<Reje
         .then(|| Rejection::DuplicateName { name: name.clone(), holder: server.addresses.node })
 }
 
-/// Of a server that is gone only an operator knows whether it will be back.
+/// Protects the last copy of a shard, unless its server is unreachable: then only the operator
+/// knows whether it will return.
 pub(super) fn last_copy(cx: &View<'_>, command: &ConfigCommand) -> Option<Rejection> {
     let gone = match command {
         ConfigCommand::Operator { node, .. } => !cx.raft?.is_active(cx.now, *node),
@@ -59,14 +61,14 @@ pub(super) fn last_copy(cx: &View<'_>, command: &ConfigCommand) -> Option<Reject
     cx.document.filter(|_| !gone)?.spare_last_copy(command).err()
 }
 
-/// Of those that `--expect` counts each must have written down that it belongs to this cluster.
-/// One that was let in and never heard of it may join another cluster and be counted there too.
+/// Rejects the first database until `--expect` servers have durably recorded their membership. A
+/// node that never learned of its admission could join another cluster and be counted there too.
 pub(super) fn expect_not_met(cx: &View<'_>, command: &ConfigCommand) -> Option<Rejection> {
     let (raft, document) = (cx.raft?, cx.document?);
     if !matches!(command, ConfigCommand::CreateDatabase { .. }) || !document.databases.is_empty() {
         return None;
     }
-    // A voter has once acknowledged the log, and that it does only as a member for good.
+    // A voter has acknowledged the log, which a node does only after its membership is durable.
     let bound = |id: &NodeId| {
         raft.membership().is_voter(*id) || raft.matched(*id).is_some_and(|m| m > Index::ZERO)
     };
@@ -76,8 +78,8 @@ pub(super) fn expect_not_met(cx: &View<'_>, command: &ConfigCommand) -> Option<R
     (present < expected).then_some(Rejection::ExpectNotMet { expected, present })
 }
 
-/// Taking out a master that is there must leave masters that can decide: with the tie-breaker
-/// moved to one in reach, half of them are enough.
+/// Rejects removing or demoting a reachable master unless the remaining masters form a quorum. Half
+/// of them suffice, because the tie-breaker can move to a reachable one.
 pub(super) fn masters_away(
     cx: &View<'_>,
     command: &ConfigCommand,
@@ -98,10 +100,11 @@ pub(super) fn masters_away(
     if !raft.is_active(now, node) {
         return None;
     }
-    // Who neither votes nor has caught up cannot take over.
+    // A master that neither votes nor has caught up cannot take over.
     let able = |id: NodeId| raft.membership().is_voter(id) || raft.is_caught_up(now, id);
     let here = |id: NodeId| raft.is_active(now, id) && able(id);
-    // Whoever is about to stop decides nothing any more, except that this node still does.
+    // Servers that are shutting down do not count, except this node, which still commits the
+    // change.
     let stays = |id: NodeId| id == cx.id() || here(id) && !is_leaving(id);
     let (there, missing): (Vec<_>, Vec<_>) = after.masters().partition(|(id, _)| stays(*id));
     if there.len() >= missing.len() && !there.is_empty() {

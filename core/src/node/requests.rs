@@ -1,4 +1,5 @@
-//! Questions to the coordinator, from peers and from this node's own operators.
+//! Requests to the coordinator: sending and retrying this node's own, and serving them as the
+//! coordinator.
 
 use std::collections::BTreeMap;
 
@@ -15,38 +16,41 @@ use crate::ids::{CommandId, ConfigVersion, Index, LinkId, NodeId, Term};
 use crate::time::Time;
 use crate::wire::{Packet, Request, Response};
 
-/// Commands of this node that may wait at one time.
+/// The maximum number of this node's own pending requests.
 const PENDING_MAX: usize = 256;
-/// Answers that a coordinator may owe at one time.
+/// The maximum number of log entries with waiting requesters on the coordinator.
 const WAITERS_MAX: usize = 4096;
 
-/// Who waits for the outcome of an entry.
+/// A requester waiting for the outcome of a log entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Waiter {
     /// A peer's request.
     Peer { link: LinkId, id: u64 },
-    /// This node's own.
+    /// One of this node's own requests, by id.
     Own(u64),
 }
 
-/// An answer that is owed once an entry is applied.
+/// A response to send once an entry is applied.
 #[derive(Clone, Copy, Debug)]
 struct Owed {
     to: Waiter,
-    /// The server that takes its leave with this entry: it is let go only when the others can do
-    /// without it. Every other answer goes at once, with the version in which its effect stands.
+    /// The server whose leave the entry records. Its response waits until the membership works
+    /// without it. All other responses are sent immediately, with a version that includes the
+    /// change.
     leaver: Option<NodeId>,
 }
 
-/// What a node of its own wants from the coordinator.
+/// One of this node's own requests to the coordinator.
 #[derive(Clone, Debug)]
 struct Pending {
     what: Request,
     purpose: Purpose,
     deadline: Time,
-    /// Over which link it is out, if it is; `None` for this node itself, as the coordinator.
+    /// The link and send time while the request is in flight. The link is `None` if this node is
+    /// the coordinator.
     sent: Option<(Option<LinkId>, Time)>,
-    /// It was out before, without a certain answer: it may have been done.
+    /// Whether an earlier attempt ended without a definite response, so that it may have been
+    /// applied.
     unresolved: bool,
 }
 
@@ -55,33 +59,34 @@ impl Pending {
         self.unresolved || self.sent.is_some()
     }
 
-    /// No certain answer will come to what is out.
+    /// Records that the attempt in flight, if any, will get no definite response.
     fn lose(&mut self) {
         self.unresolved |= self.sent.take().is_some();
     }
 }
 
-/// What becomes of the answer.
+/// The origin of a request, which determines how its response is handled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Purpose {
     Command(CommandId),
     Leave,
-    /// A leader of a shard tells what it has seen: asked again if it comes to nothing.
+    /// A background request, typically from a shard's leader. The response is ignored; the sender
+    /// repeats the request until the configuration shows its effect.
     Duty,
 }
 
-/// Requests in both directions.
+/// Outgoing and incoming coordinator requests.
 #[derive(Default, Debug)]
 pub(super) struct Requests {
     last: u64,
     pending: BTreeMap<u64, Pending>,
     waiters: BTreeMap<Index, (Term, Vec<Owed>)>,
-    /// What the leaders of shards have asked for and is not decided yet, by what it says.
+    /// Unapplied proposals from shard leaders, keyed by encoded command for deduplication.
     open: BTreeMap<Bytes, (Index, Term)>,
-    /// Servers whose leave is committed and whose membership has still to follow.
+    /// Servers whose leave is committed but not yet reflected in the log's membership.
     leaving: BTreeMap<NodeId, Vec<Waiter>>,
-    /// Commands of this node that are done, in a version that it has not applied yet, and how long
-    /// that is waited for.
+    /// Successful commands whose reply waits until this node has applied their version, or until a
+    /// deadline.
     applying: Vec<(CommandId, ConfigVersion, Time)>,
     next: Option<Time>,
     pub(super) barriers: Barriers,
@@ -97,7 +102,7 @@ impl Requests {
         next.into_iter().chain(applying).min()
     }
 
-    /// Somebody new may answer: look at once.
+    /// Retries pending requests immediately, because the coordinator may have changed.
     pub(super) fn retry(&mut self, now: Time) {
         self.next = Some(now);
     }
@@ -109,7 +114,8 @@ impl Requests {
         self.leaving.contains_key(&node) || cx.links.info(node).is_some_and(|info| info.leaving)
     }
 
-    /// Whoever was told that something is done finds it so at the node that told it.
+    /// Replies to commands whose version this node has applied, so that the client can read its own
+    /// change here.
     fn tell_applied(&mut self, cx: &mut Context<'_>) {
         if self.applying.is_empty() {
             return;
@@ -139,10 +145,11 @@ impl Node {
         self.requests.last
     }
 
-    /// An operator's command.
+    /// Handles an operator command.
     pub(super) fn on_command(&mut self, id: CommandId, command: Command) {
         if let Command::Measure { timeout } = command {
-            // It changes nothing, and is wanted most of all when little else works.
+            // Allowed in every state: it is read-only, and most useful when the cluster is
+            // unhealthy.
             self.measuring.gather_measures(context!(self), id, timeout);
             return;
         }
@@ -200,7 +207,7 @@ impl Node {
             | Command::Measure { .. }
             | Command::Barrier { .. }
             | Command::Merge { .. } => {
-                unreachable!("it is no change")
+                unreachable!("the command is not a configuration change")
             }
         };
         let named = self.document.as_ref().and_then(|d| d.by_name(&server).map(|(id, _)| id));
@@ -232,7 +239,7 @@ impl Node {
         self.begin(Request::Leave, Purpose::Leave);
     }
 
-    /// Sends what is not out, and gives up what has waited too long.
+    /// Sends or retries pending requests, and fails those past their deadline.
     pub(super) fn drive_requests(&mut self) {
         let (now, retry) = (self.now, self.config.timings.retry);
         self.requests.tell_applied(context!(self));
@@ -259,8 +266,8 @@ impl Node {
         }
     }
 
-    /// That a copy holds all that is committed an owner can say, while it is one: what has waited for
-    /// a coordinator may be of a time before others have committed more.
+    /// Whether the request would mark a copy online although this node no longer leads the shard. A
+    /// newer leader may have committed entries that the copy lacks.
     fn is_for_others_to_judge(&self, what: &Request) -> bool {
         let Request::Change(ConfigCommand::SetCopy { log, status: CopyStatus::Online, .. }) = what
         else {
@@ -281,7 +288,7 @@ impl Node {
             self.on_request(me, Waiter::Own(id), what);
             return;
         }
-        // Who is out hears no leader, and others tell it who is.
+        // A removed node hears from no leader, so it uses the coordinator that peers report.
         let told = || {
             let peers = self.links.peers();
             let mut infos = peers
@@ -313,7 +320,7 @@ impl Node {
         self.out.push_back(Output::Reply { id, reply });
     }
 
-    /// The links that carried requests are gone: ask again over others.
+    /// Handles a closed link: retries the requests sent on it and drops the waiters behind it.
     pub(super) fn requests_link_down(&mut self, link: LinkId) {
         let now = self.now;
         self.joining.link_down(now, link);
@@ -390,7 +397,7 @@ impl Node {
                 }
             }
             Request::Unbring { cluster, .. } if !document.bringing.contains_key(&cluster) => {
-                // Nothing is kept for it: there is nothing to decide, however often it says so.
+                // There is no reservation to release, so repeated requests need no log entry.
                 let (cluster, version) = (document.cluster, document.version);
                 self.answer(waiter, Response::Done { cluster, version });
                 return;
@@ -407,13 +414,14 @@ impl Node {
         self.propose_for(Owed { to: waiter, leaver }, &command);
     }
 
-    /// Proposes on behalf of a waiter; refuses at once what the document as it is would refuse.
+    /// Proposes a command for a requester. Rejects it immediately if the current configuration
+    /// would.
     fn propose_for(&mut self, owed: Owed, command: &ConfigCommand) {
         let waiter = owed.to;
         let mut trial = self.document.as_deref().cloned();
         match configuration::apply(&mut trial, command) {
-            // Whoever asks to be let in, with or without databases, asks again before a slow disk has taken
-            // the entry. The document holds only what is committed.
+            // Joins and reservations are retried faster than a slow disk commits them. The
+            // configuration holds only committed state, so a repeat needs no new entry.
             Ok(Applied::Unchanged)
                 if matches!(
                     command,
@@ -456,7 +464,8 @@ impl Node {
         }
     }
 
-    /// Whoever wants in while this cluster is to end in another one finds that one, or comes again.
+    /// Rejects a join while this cluster is about to dissolve. The node joins the surviving cluster
+    /// or retries.
     fn is_leaving_with_all(&self, command: &ConfigCommand) -> Option<Rejection> {
         let joins = matches!(command, ConfigCommand::Join { .. });
         (joins && (self.bring.is_to_go() || self.merge.resolver.is_shrinking()))
@@ -476,12 +485,15 @@ impl Node {
         proposed
     }
 
-    /// Proposes what the leader of a shard asks again and again until the document says so only if it
-    /// is not under way: where entries are slow to commit, the log would fill with it faster than it
-    /// is worked off. Should another entry undo it meanwhile, it is asked for again.
+    /// Proposes a command, unless it is a shard leader's and an identical one is still unapplied.
+    ///
+    /// Shard leaders repeat a request until the configuration reflects it, so with slow commits the
+    /// log would grow faster than it is applied. If a later entry undoes the change, the leader
+    /// requests it again.
     fn propose_once(&mut self, command: &ConfigCommand, said: Bytes) -> Option<(Index, Term)> {
         let what = match command {
-            // By whichever version of the document: one that is overtaken is judged anew.
+            // Ignore the version in the key: if the pending entry is outdated, the leader sends a
+            // new request.
             ConfigCommand::SetCopy { log, node, status, .. } => {
                 let (log, node, status, judged_at) = (*log, *node, *status, ConfigVersion::ZERO);
                 encode_command(&ConfigCommand::SetCopy { log, node, status, judged_at })
@@ -500,7 +512,7 @@ impl Node {
         entry
     }
 
-    /// The entry at `index` was applied with this outcome.
+    /// Responds to the requesters waiting for the entry at `index`.
     pub(super) fn settle_waiters(
         &mut self,
         index: Index,
@@ -521,7 +533,7 @@ impl Node {
 
     fn settled(&mut self, Owed { to, leaver }: Owed) {
         match leaver {
-            // Not before the others can do without it.
+            // Respond only once the membership works without the leaving server.
             Some(node) => self.requests.leaving.entry(node).or_default().push(to),
             None => self.answer_done(to),
         }
@@ -533,7 +545,7 @@ impl Node {
         self.answer(waiter, Response::Done { cluster, version });
     }
 
-    /// Lets those go whose leave is committed and without whom the membership now works.
+    /// Responds to leave requests once the resulting membership changes are committed.
     pub(super) fn release_leavers(&mut self) {
         if self.requests.leaving.is_empty() {
             return;
@@ -550,7 +562,8 @@ impl Node {
         leaving.into_values().flatten().for_each(|waiter| self.answer_done(waiter));
     }
 
-    /// This node no longer coordinates: what is undecided may or may not come to be.
+    /// Responds `Unknown` to all waiters after a leadership change: their entries may or may not
+    /// commit.
     pub(super) fn forget_waiters(&mut self) {
         let waiters = std::mem::take(&mut self.requests.waiters);
         let leaving = std::mem::take(&mut self.requests.leaving);
@@ -589,10 +602,10 @@ impl Node {
             Response::NotCoordinator { .. } | Response::Unknown
                 if pending.sent.is_none_or(|(now_over, _)| now_over != over) =>
             {
-                return; // The answer of one that was asked before: it says nothing of the next.
+                return; // A late response to an earlier attempt says nothing about the current one.
             }
             Response::NotCoordinator { .. } => {
-                // Certainly not done there; whoever leads next is asked soon.
+                // This attempt was definitely not applied. Retry with the next coordinator.
                 pending.sent = None;
                 return;
             }

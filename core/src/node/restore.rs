@@ -1,10 +1,10 @@
-//! Replacing the content of a shard by that of a file: the leader of its log has the file staged beside
-//! the copies, then puts the entry that names it, then waits until the copies have come to it.
+//! Restores a shard from an uploaded file. The leader has the file staged next to every copy,
+//! proposes an entry that refers to it, and waits until the copies have applied that entry.
 //!
-//! The file is with the node that it was handed to. Each copy fetches it from there, in the chunks of a
-//! full copy, and says so when it lies there durably. The leader repeats what it asks for until it is
-//! answered. What must hold is said in `shard::restore`; here only this is decided: whom to wait for,
-//! and what the asker is told.
+//! Each copy fetches the file from the node that received the upload, using the snapshot transfer
+//! protocol, and reports when it is durable. The leader repeats its requests until they are
+//! acknowledged. The shard enforces the safety rules; this module only decides which copies to wait
+//! for and what to reply.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,55 +24,54 @@ use crate::ids::{Index, LogId, NodeId, Term};
 use crate::shard::{Name, Placing, Reply, RequestId, RestoreState, ShardError, StageId, Upload};
 use crate::time::Time;
 
-/// How often copies that have not answered are asked again, and running ones are looked at.
+/// The interval for checking active restores.
 const LOOK: Duration = Duration::from_millis(100);
 const REPEAT: Duration = Duration::from_millis(500);
-/// A server with the file that is out of reach for so long is not waited for.
+/// How long the server with the uploaded file may be unreachable before staging ends.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Reasons are cut to so many characters.
+/// The maximum length of a failure reason, in characters.
 const REASON_MAX: usize = 200;
 
-/// A restore whose leader this node is.
+/// A restore that this node leads.
 #[derive(Debug)]
 struct Running {
     id: RequestId,
     stage: StageId,
     upload: Upload,
-    /// The asker waits no longer.
+    /// The client's deadline.
     until: Time,
-    /// Then it goes on with those that have the file, if they are enough.
+    /// When to proceed with the copies that have staged the file, if they are enough.
     staged_until: Time,
     staged: BTreeSet<NodeId>,
     failed: BTreeMap<NodeId, String>,
-    /// The entry is to be put: from then on the shard says what becomes of it.
+    /// Whether the entry was handed to the shard, which tracks its outcome from then on.
     put: bool,
     repeat: Time,
-    /// Since when the server with the file is out of reach.
+    /// Since when the server with the uploaded file has been unreachable.
     lost: Option<Time>,
 }
 
-/// A file on its way to this node.
+/// A restore file that this node is fetching.
 #[derive(Debug)]
 struct Staging {
     stage: StageId,
     leader: NodeId,
-    /// `None`: it was handed to this node itself.
+    /// `None` if the file was uploaded to this node.
     machine: Option<Incoming>,
-    /// When the server with the file was last told that it is still needed.
+    /// When the source was last told that the file is still needed.
     held: Time,
 }
 
-/// Restores, and staged files on their way.
+/// The restores that this node leads and the files that it stages.
 #[derive(Default, Debug)]
 pub(super) struct Restores {
     last: u64,
     running: BTreeMap<LogId, Running>,
     staging: BTreeMap<LogId, Staging>,
-    /// What this process knows to be staged here.
+    /// The files that this process knows to be staged locally.
     staged: BTreeMap<LogId, StageId>,
-    /// The term before which staged files were last removed.
+    /// For each shard, the term before which staged files have been deleted.
     swept: BTreeMap<LogId, Term>,
-    /// When to look at what runs here.
     look: Time,
 }
 
@@ -86,7 +85,7 @@ impl Restores {
         machines.chain(look).min()
     }
 
-    /// The database of a log was dropped.
+    /// Forgets the state of a dropped shard.
     pub(super) fn forget(&mut self, log: LogId) {
         self.running.remove(&log);
         self.staging.remove(&log);
@@ -94,7 +93,7 @@ impl Restores {
         self.swept.remove(&log);
     }
 
-    /// Replaces the content of a shard whose log this node leads; answered by its deadline.
+    /// Starts restoring a shard that this node leads. The request gets a reply by its deadline.
     pub(super) fn restore(
         &mut self,
         now: Time,
@@ -193,7 +192,7 @@ impl Restores {
         Some((self.running.remove(&log)?.id, reply))
     }
 
-    /// Sees to it that the file comes to the copies; puts the entry when it has.
+    /// Asks the copies to stage the file, and proposes the entry once enough have.
     fn gather_stages(
         &mut self,
         cx: &mut Context<'_>,
@@ -262,13 +261,16 @@ impl Restores {
         let failed = running.failed.iter().map(|(node, why)| format!("{}: {why}", name(node)));
         let failed: Vec<String> = failed.collect();
         match (lost, failed.is_empty()) {
-            (true, _) => format!("{} has the file and is out of reach", name(&running.upload.node)),
+            (true, _) => format!(
+                "{}, which holds the uploaded file, is unreachable",
+                name(&running.upload.node)
+            ),
             (false, false) => failed.join("; "),
-            (false, true) => "it took too long, or too few are in reach".to_owned(),
+            (false, true) => "staging timed out or too few servers are reachable".to_owned(),
         }
     }
 
-    /// The entry is to be put, or is in the log: what has become of it?
+    /// Waits for the outcome of the restore entry and replies to the client.
     fn follow_restore(
         &mut self,
         cx: &mut Context<'_>,
@@ -293,7 +295,7 @@ impl Restores {
                             late.then_some(Reply::Failed(ShardError::CommittedBelowQuorum { at }))
                         }
                     }
-                    // Another entry is there: it never will be.
+                    // A different entry was committed at that index, so the restore never will be.
                     Some(term) if committed && term != at.term => {
                         Some(Reply::Failed(ShardError::NotOwner { owner: raft.leader() }))
                     }
@@ -311,7 +313,7 @@ impl Restores {
         }
     }
 
-    /// The entry is not in the log and will not be: nobody needs to keep the file.
+    /// Cancels a restore whose entry is not in the log, and deletes its staged files.
     fn abort_restore(
         &mut self,
         cx: &mut Context<'_>,
@@ -338,7 +340,7 @@ impl Restores {
         Some(Reply::Failed(error))
     }
 
-    /// The leader of a log wants a file beside this node's copy.
+    /// Handles the leader's request to stage a file next to the local copy.
     pub(super) fn on_stage(
         &mut self,
         cx: &mut Context<'_>,
@@ -349,7 +351,7 @@ impl Restores {
         upload: Upload,
     ) {
         let Some(held) = shards.all.get(&log) else {
-            let none = Some("it holds no copy of the shard".to_owned());
+            let none = Some("the server has no copy of the shard".to_owned());
             self.tell_staged(cx, leader, log, stage, none);
             return;
         };
@@ -379,8 +381,7 @@ impl Restores {
         self.drain_staging(cx, shards, log);
     }
 
-    /// The server with the file is to keep it open, though this node's files may be at work for
-    /// long and ask for nothing.
+    /// Tells the source to keep the file open, even while slow local I/O delays chunk requests.
     fn hold_upload(&mut self, cx: &mut Context<'_>, log: LogId) {
         let now = cx.now;
         let Some(staging) = self.staging.get_mut(&log) else { return };
@@ -458,7 +459,7 @@ impl Restores {
         }
     }
 
-    /// A copy says whether the file lies beside it.
+    /// Records whether a copy staged the file.
     pub(super) fn on_staged(
         &mut self,
         now: Time,
@@ -482,7 +483,7 @@ impl Restores {
         self.look = now;
     }
 
-    /// The leader of that term will never name the file in an entry.
+    /// Deletes a staged file that the leader of its term will never refer to in an entry.
     pub(super) fn on_unstage(
         &mut self,
         cx: &mut Context<'_>,
@@ -497,7 +498,7 @@ impl Restores {
         }
     }
 
-    /// Nothing will ever ask for a staged file here.
+    /// Deletes a staged file that is no longer needed.
     pub(super) fn unstage_here(
         &mut self,
         cx: &mut Context<'_>,
@@ -513,7 +514,7 @@ impl Restores {
         cx.out.push_back(Output::Copy { log, call });
     }
 
-    /// A copy that holds an entry of a later term needs no file that was staged in an earlier one.
+    /// Deletes the files staged in earlier terms once a copy has applied an entry of a later term.
     pub(super) fn sweep_stages(&mut self, cx: &mut Context<'_>, shards: &mut Shards) {
         let terms = shards.all.iter();
         let terms = terms.filter_map(|(log, held)| Some((*log, held.applied_term()?)));
@@ -530,7 +531,7 @@ impl Restores {
         }
     }
 
-    /// What the donor of a file says.
+    /// Passes a message from the source to the staging transfer.
     pub(super) fn staging_message(
         &mut self,
         cx: &mut Context<'_>,
@@ -548,7 +549,7 @@ impl Restores {
         }
     }
 
-    /// What the files say of one that is received.
+    /// Passes the result of a file operation to the staging transfer.
     pub(super) fn staging_answer(
         &mut self,
         cx: &mut Context<'_>,
@@ -563,7 +564,7 @@ impl Restores {
         }
     }
 
-    /// A file that was handed to this node itself is staged, or cannot be.
+    /// Handles the result of staging a file that was uploaded to this node.
     pub(super) fn own_is_staged(
         &mut self,
         cx: &mut Context<'_>,
@@ -575,7 +576,7 @@ impl Restores {
         self.staging_ended(cx, shards, log, stage, result.err().map(|fault| fault.to_string()));
     }
 
-    /// What comes from that peer comes no more: the leader asks again.
+    /// Drops the staging transfers from a disconnected peer. The leader requests them again.
     pub(super) fn staging_lost_link(&mut self, peer: NodeId) {
         self.staging.retain(|_, staging| {
             staging.machine.as_ref().is_none_or(|machine| machine.donor() != peer)
@@ -583,21 +584,21 @@ impl Restores {
     }
 }
 
-/// Whether as many voters as the write quorum asks for have the new content.
+/// Whether a write quorum of voters has applied the restore entry.
 fn have_come_to(cx: &View<'_>, shards: &Shards, copies: &Copies, log: LogId, index: Index) -> bool {
     let Some(held) = shards.all.get(&log) else { return false };
     let come = |node: &NodeId| {
         let report = copies.report_of(cx, shards, log, *node);
         report.is_some_and(|r| r.applied >= index && r.state == CopyState::Whole)
     };
-    // Whoever votes has been added or taken out since, perhaps: the promise is that of the entry.
+    // The voters may have changed since. The write quorum is that of the entry's membership.
     let mut voters = held.log().membership().voters();
     voters.extend(held.log().membership_at(index).voters());
     let come = voters.into_iter().filter(come).collect();
     held.applied() >= index && held.is_open() && held.are_enough_for(index, &come)
 }
 
-/// The copy has come to the entry that names a staged file.
+/// Installs a staged file once the local copy reaches the entry that refers to it.
 pub(super) fn place_staged(cx: &mut Context<'_>, log: LogId, placing: Placing) {
     let Placing { stage, at, generation } = placing;
     let notes = cx.shard_name(log).iter().map(Name::note).collect();
@@ -607,7 +608,8 @@ pub(super) fn place_staged(cx: &mut Context<'_>, log: LogId, placing: Placing) {
 
 #[cfg(test)]
 impl super::Node {
-    /// Whether a restore runs here, and as which entry it is in the log.
+    /// `Some` while this node leads a restore of the shard, with the entry's position once it is
+    /// proposed.
     pub(crate) fn is_restoring(&self, log: LogId) -> Option<Option<crate::engine::Position>> {
         let running = self.restores.running.get(&log)?;
         let held = self.shards.all.get(&log)?;

@@ -9,16 +9,16 @@ use crate::time::Time;
 pub(super) struct Schedule {
     next_dial: Time,
     next_alive: Time,
-    /// Regular work that is due up to here is done with this input. A timer does that of the next moment
-    /// too, so that one does for all of it.
+    /// Periodic work due up to this time runs with the current input. A timer input looks slightly
+    /// ahead, so that nearby timers share one wakeup.
     soon: Time,
-    /// When the next input was due at the latest: later than that, this node was paused.
+    /// The deadline for the next input. A much later input means that the process was paused.
     due: Option<Time>,
-    /// Something has happened that may concern more than copies of shards.
+    /// Whether something happened that may affect cluster-level state, and not only shards.
     stirred: bool,
-    /// What concerns the cluster need not be looked at before, unless something stirs.
+    /// Cluster-level work can be skipped until this time, unless `stirred` is set.
     calm_until: Option<Time>,
-    /// When the machines that concern the cluster are due.
+    /// When cluster-level work is next due.
     cluster_due: Time,
 }
 

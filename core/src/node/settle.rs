@@ -1,12 +1,10 @@
-//! What follows from an input: each machine does what is due, then what may leave is sent.
+//! Runs after every input: lets each component do its due work, then emits writes and messages.
 //!
-//! Most inputs concern copies of shards alone: their log messages, their engines, transactions. All
-//! else that a node does, here called what concerns the *cluster*, depends on the configuration log,
-//! the document, the links, the requests and the state of its life, and on the time. So it is left
-//! out while the node is *calm*: a member that knows a leader, to which none of that has happened
-//! since it was last looked at, before the first of those machines is due. Whatever happens to them
-//! sets `stirred`; what is left out then would change nothing. A debug build does it all the same,
-//! and asserts that nothing came of it.
+//! Most inputs affect only shards. All other work is *cluster-level*: it depends on the
+//! configuration log, the links, the coordinator requests, the lifecycle state and time. It is
+//! skipped while the node is *idle*, meaning that it is a member with a known leader, none of that
+//! state has changed, and no cluster-level timer is due. Every change to that state must set
+//! `stirred`. Debug builds run the skipped work anyway and assert that it had no effect.
 
 use std::time::Duration;
 
@@ -19,7 +17,7 @@ use crate::time::Time;
 use crate::wire::Packet;
 
 impl Node {
-    /// After every input: let each machine do what is due, then send what may leave.
+    /// Runs all due work and emits the resulting outputs. Called after every input.
     pub(super) fn settle(&mut self) {
         let calm = self.is_calm();
         self.schedule.clear_dirty();
@@ -47,14 +45,14 @@ impl Node {
         }
     }
 
-    /// Whether nothing that concerns the cluster has happened or is due.
+    /// Whether cluster-level work can be skipped for this input.
     pub(super) fn is_calm(&self) -> bool {
         !self.stopped && self.schedule.is_idle()
     }
 
-    /// Until when the machines that concern the cluster can be left alone, if at all.
+    /// Computes until when cluster-level work can be skipped, if at all.
     fn look_ahead(&mut self) {
-        // In any other state, and without a leader, time alone may change what is to be done.
+        // In any other state, or without a leader, the passage of time alone can create work.
         let settled = self.state == State::Member
             && self.identity.started()
             && self.identity.known_cluster().is_some();
@@ -65,19 +63,19 @@ impl Node {
         self.schedule.set_cluster_due(self.cluster_due(), settled && led && told && stays);
     }
 
-    /// In a debug build: what is left out would have done nothing.
+    /// Debug builds only: asserts that the skipped cluster-level work has no effect.
     fn prove_calm(&mut self) {
         let (outputs, due) = (self.out.len(), self.schedule.cluster_due());
         self.tend_cluster();
-        assert_eq!(self.out.len(), outputs, "what was left out had something to say");
+        assert_eq!(self.out.len(), outputs, "skipped cluster-level work produced output");
         assert!(
             !self.schedule.is_dirty() && !self.stopped,
-            "what was left out had something to do"
+            "skipped cluster-level work changed state"
         );
-        assert_eq!(self.cluster_due(), due, "what was left out was due at another time");
+        assert_eq!(self.cluster_due(), due, "skipped cluster-level work changed its deadline");
     }
 
-    /// Lets everything that concerns the cluster do what is due.
+    /// Runs the cluster-level work that is due.
     fn tend_cluster(&mut self) {
         let now = self.now;
         if let Some(raft) = &mut self.raft
@@ -108,7 +106,8 @@ impl Node {
         }
         if self.schedule.dial_is_due() {
             let missing = self.dialer.dial_missing(context!(self), &self.discovery);
-            // Whatever may part a member from somebody has it look at once.
+            // A fully connected member can poll slowly, because any disconnect triggers a dial
+            // immediately.
             let rests = self.state == State::Member && !missing;
             self.schedule.dial_at(now + self.config.timings.redial * if rests { 10 } else { 1 });
         }
@@ -117,7 +116,7 @@ impl Node {
         self.ask_to_join();
     }
 
-    /// Lets the log and its state machine go on until nothing more follows from this input.
+    /// Applies the configuration log and runs the tasks that depend on it.
     fn advance(&mut self) {
         self.apply_committed();
         if self.stopped {
@@ -127,7 +126,7 @@ impl Node {
         self.notice_return();
         self.coordinate();
         self.drive_requests();
-        // What was just proposed may be committed at once by a cluster of one, once durable.
+        // A single-server cluster commits what was just proposed as soon as it is durable.
         self.drive_leave();
         if self.stopped {
             return;
@@ -146,12 +145,15 @@ impl Node {
         }
     }
 
-    /// Hands out what the logs want durable and what they may send. A calm node has asked its
-    /// configuration log when something last happened to that, and taken all.
+    /// Emits the writes and messages of all logs. An idle node has already drained its
+    /// configuration log.
     fn drain_log(&mut self, calm: bool) {
         let ask = !calm || cfg!(debug_assertions);
         let configuration = ask.then(|| self.configuration_batch()).flatten();
-        debug_assert!(!calm || configuration.is_none(), "what was left out is to be written");
+        debug_assert!(
+            !calm || configuration.is_none(),
+            "the configuration log of an idle node has pending writes"
+        );
         let mut batches = Vec::new();
         if let Some(batch) = configuration {
             batches.push(batch);
@@ -167,7 +169,10 @@ impl Node {
         self.drain_shards();
         if ask {
             let sent = self.send_configuration_messages();
-            debug_assert!(!calm || sent == 0, "what was left out is to be sent");
+            debug_assert!(
+                !calm || sent == 0,
+                "the configuration log of an idle node has pending messages"
+            );
         }
     }
 
@@ -179,14 +184,14 @@ impl Node {
         Some(LogBatch { log, ticket, ops })
     }
 
-    /// Returns how many there were.
+    /// Returns the number of messages taken from the configuration log.
     fn send_configuration_messages(&mut self) -> usize {
         let mut count = 0;
         let cluster = self.identity.known_cluster().filter(|_| !self.stopped);
         let Some(cluster) = cluster else { return count };
         while let Some((to, message)) = self.raft.as_mut().and_then(|raft| raft.next_message()) {
             count += 1;
-            // Without a usable link it is lost, as on a broken one: Raft sends again.
+            // Without a usable link the message is dropped, and Raft retransmits it.
             if let Some(link) = self.links.usable(to) {
                 let log = LogId::CONFIGURATION;
                 self.send_packet(link, &Packet::Raft { cluster, log, message });
@@ -195,7 +200,7 @@ impl Node {
         count
     }
 
-    /// When the machines that concern the cluster are due.
+    /// When cluster-level work is next due.
     fn cluster_due(&self) -> Time {
         let mut due = self.raft.as_ref().map_or(Time(u64::MAX), |raft| raft.next_timeout());
         if self.identity.started() {
@@ -226,7 +231,7 @@ impl Node {
         if !self.shards.all.is_empty() {
             due = sooner(due, self.copies.next());
         }
-        // Never in the past: a machine that could not act now is looked at again soon.
+        // Never return a time in the past: a component that could not act now is retried shortly.
         due.max(self.now + Duration::from_millis(1))
     }
 }

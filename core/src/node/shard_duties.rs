@@ -12,19 +12,20 @@ use crate::faults::{self, Fault};
 use crate::ids::{ConfigVersion, Index, LogId, NodeId};
 use crate::time::Time;
 
-/// For so many turns it is remembered which copies have had theirs.
+/// For how many retry intervals a leader remembers a request, so that copies take turns.
 const TURNS: u32 = 64;
 
-/// A change of the document that the leader of a shard has asked for: of which copy, or of whether
-/// the log has begun.
+/// Identifies a shard leader's request: a change to one server's copy, or (`None`) the report that
+/// the log is initialized.
 type Duty = (LogId, Option<NodeId>);
 
 /// Chooses the changes to request, and remembers recent requests to limit their rate.
 #[derive(Default, Debug)]
 pub(super) struct ShardDuties {
-    /// Duties that were asked for, and when.
+    /// When each leader request was last sent.
     asked: BTreeMap<Duty, Time>,
-    /// The last one about a copy of each shard: when, and by which version of the shard's copies.
+    /// For each shard, the time of the last copy status request and the shard's revision at that
+    /// time.
     copy_asked: BTreeMap<LogId, (Time, ConfigVersion)>,
 }
 
@@ -35,7 +36,7 @@ impl ShardDuties {
         self.copy_asked.retain(|_, (at, _)| now.since(*at) < retry);
     }
 
-    /// Whoever is seen to hold the log may not begin it any more.
+    /// Reports the initial voters that hold the log, so that they can never initialize it again.
     pub(super) fn tell_begun(
         &mut self,
         cx: &View<'_>,
@@ -45,8 +46,9 @@ impl ShardDuties {
         let (log, me) = (shard.shard.log, cx.id());
         let founding = shard.shard.founding.as_ref()?;
         let held = shards.all.get(&log)?;
-        // What was brought nobody else has. While it counts as awaited, no operator takes its holder out,
-        // and from then on because the copy is whole: there is to be no moment between the two.
+        // An imported shard exists only here. Its server cannot be removed while it is a pending
+        // voter, nor once its copy is online. Wait for the latter, so that the protection has no
+        // gap.
         let idle = |status: &CopyStatus| {
             matches!(status, CopyStatus::NotAvailable | CopyStatus::Synchronizing)
         };
@@ -64,7 +66,8 @@ impl ShardDuties {
         self.ask_once(cx, (log, None), ConfigCommand::Born { log, nodes })
     }
 
-    /// A copy that holds all that is committed, as the leader's log knows it, comes online.
+    /// Requests status changes for the shard's copies. A copy comes online once it holds every
+    /// committed entry.
     pub(super) fn grant_copies(
         &mut self,
         cx: &View<'_>,
@@ -104,9 +107,10 @@ impl ShardDuties {
         self.ask_for_one_copy(cx.now, shard, &wanted)
     }
 
-    /// Each change of a copy makes void what was judged of the others before. So one is asked for at a time, in
-    /// turn, and the next when the copies have changed: else most of what the log would take comes to nothing, and
-    /// where entries are slow to commit it fills faster than it is worked off.
+    /// Requests one copy status change at a time, rotating among the copies.
+    ///
+    /// Each change invalidates requests based on the previous revision. Sending them all would fill
+    /// the log with rejected entries, faster than a slow log applies them.
     fn ask_for_one_copy(
         &mut self,
         now: Time,
@@ -141,8 +145,8 @@ impl ShardDuties {
     }
 }
 
-/// While writes go on, a copy whose disk or link is slower than the owner's lacks the last of them at
-/// every look. The owner waits for it, for an election time-out at most, as for a successor.
+/// Pauses writes for at most one election timeout, as in a leadership transfer. Under continuous
+/// writes, a copy with a slower disk or link would otherwise never be fully caught up.
 fn rest_for_copy(cx: &View<'_>, shards: &mut Shards, log: LogId) {
     let (now, timings) = (cx.now, &cx.config.timings);
     let (until, soon) = (now + timings.election_max, now + timings.heartbeat / 10);

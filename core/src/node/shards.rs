@@ -1,5 +1,5 @@
-//! The copies of shards that this node holds: their logs beside the configuration log, and what the
-//! leader of each owes to the configuration.
+//! The registry of local shard copies: opens and closes them as the configuration changes, drives
+//! their Raft logs, and runs the tasks of a shard's leader.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -23,27 +23,27 @@ use crate::storage::{HardState, RecoveredLog, StorageOp};
 use crate::time::Time;
 use crate::wire::{LOGS_MAX, Packet, Request};
 
-/// The copies that this node holds.
+/// The shard copies on this node.
 #[derive(Default, Debug)]
 pub(super) struct Shards {
     pub all: BTreeMap<LogId, Box<Shard>>,
-    /// Their databases and names, for when the document does not know them any more.
+    /// The database and shard names, kept for use after the configuration has dropped them.
     pub(super) names: BTreeMap<LogId, (String, String)>,
-    /// What the store held at the start, of logs that the document has not spoken of yet.
+    /// Logs recovered from storage that the applied configuration does not mention yet.
     pub(super) recovered: BTreeMap<LogId, RecoveredLog>,
-    /// Logs whose first entry is on its way to the disk.
+    /// Logs whose first entry is being written to disk.
     pub(super) beginning: BTreeMap<LogId, RecoveredLog>,
-    /// Shards whose content this node brings, until it is in its place.
+    /// Shards that this node has yet to import.
     pub(super) importing: BTreeMap<LogId, Import>,
-    /// When each shard is to be looked at; the first is the node's.
+    /// The next timer of each shard.
     due: BTreeMap<LogId, Time>,
     timers: BTreeSet<(Time, LogId)>,
-    /// Shards to which something has happened with this input.
+    /// Shards affected by the current input.
     touched: Touched,
-    /// Logs of databases that were dropped, until their files are put away.
+    /// Dropped shards whose files are not archived yet.
     pub(super) dropped: DroppedLogs,
     next_duties: Option<Time>,
-    /// Who leads each log, as was told last, and in which term.
+    /// The last reported leader and term of each shard.
     pub(super) owners: BTreeMap<LogId, (NodeId, Term)>,
 }
 
@@ -57,12 +57,12 @@ impl Shards {
         first.into_iter().chain(self.next_duties).min()
     }
 
-    /// What the leaders of logs owe to the document is looked at with the next input.
+    /// Brings the shard leaders' tasks forward to `now`.
     pub(super) fn hurry_duties(&mut self, now: Time) {
         self.next_duties = self.next_duties.map(|at| at.min(now));
     }
 
-    /// The database and the name of a shard, as far as the document has ever told them here.
+    /// The database and shard names of a log, or placeholders if this node never learned them.
     pub(super) fn name_of(&self, log: LogId) -> (String, String) {
         let unnamed = || (format!("log-{}", log.0), MAIN.to_owned());
         self.names.get(&log).cloned().unwrap_or_else(unnamed)
@@ -74,7 +74,7 @@ impl Shards {
         Some(shard)
     }
 
-    /// When a shard is to be looked at. Most inputs do not change that.
+    /// Sets a shard's timer. Most inputs leave it unchanged.
     fn set_due(&mut self, log: LogId, at: Time) {
         match self.due.get_mut(&log) {
             Some(before) if *before == at => return,
@@ -148,7 +148,7 @@ impl Shards {
         }
     }
 
-    /// What the logs of shards want durable.
+    /// Collects the pending writes of the affected shards.
     pub(super) fn shard_batches(&mut self, now: Time, batches: &mut Vec<LogBatch>) {
         for log in &self.touched.0 {
             let Some(shard) = self.all.get_mut(log) else { continue };
@@ -160,8 +160,8 @@ impl Shards {
     }
 }
 
-/// Logs, each once, in their order. It is filled and emptied with every input, mostly by a single
-/// one, so that it keeps its memory.
+/// A sorted set of logs that keeps its allocation. It is filled and drained for every input,
+/// usually with a single log.
 #[derive(Default, Debug)]
 pub(super) struct Touched(VecDeque<LogId>);
 
@@ -189,19 +189,19 @@ impl Touched {
 }
 
 impl Node {
-    /// Its copies of shards, by log.
+    /// The local shard copies, by log.
     pub fn shards(&self) -> impl Iterator<Item = (LogId, &Shard)> {
         self.shards.all.iter().map(|(log, shard)| (*log, &**shard))
     }
 
-    /// Its logs: that of the configuration first, then those of its shards.
+    /// All local Raft logs: the configuration log first, then those of the shards.
     pub(super) fn logs(&self) -> impl Iterator<Item = (LogId, &Raft)> {
         let configuration = self.raft.iter().map(|raft| (LogId::CONFIGURATION, raft));
         configuration.chain(self.shards().map(|(log, shard)| (log, shard.log())))
     }
 
-    /// Opens the copies that the document gives this node, begins the logs that it is to begin, and
-    /// closes the copies of databases that were dropped.
+    /// Opens the copies placed on this node, initializes new logs, and closes the copies of dropped
+    /// shards.
     pub(super) fn adopt_shards(
         &mut self,
         document: &Configuration,
@@ -211,7 +211,8 @@ impl Node {
             return;
         }
         self.adopt_listed(document);
-        // `Configuration::is_dropped`, by the index: there may be thousands.
+        // Same as `Configuration::is_dropped`, but uses the index because there may be thousands of
+        // shards.
         let is_gone = |log: &&LogId| **log <= document.last_log && !listed.contains_key(*log);
         let gone: Vec<LogId> = self.shards.all.keys().filter(is_gone).copied().collect();
         for log in gone {
@@ -222,7 +223,7 @@ impl Node {
             self.shards.importing.remove(&log);
             self.drop_log(log);
         }
-        // Their databases were dropped while this node was away.
+        // These shards were dropped while this node was down.
         let gone: Vec<LogId> = self.shards.recovered.keys().filter(is_gone).copied().collect();
         for log in gone {
             self.shards.recovered.remove(&log);
@@ -232,14 +233,15 @@ impl Node {
         self.shards.next_duties = (!self.shards.all.is_empty()).then_some(self.now);
     }
 
-    /// Opens what the document gives this node, and begins what it is to begin. Nothing is given up, for the
-    /// document may be another's: after a restart this node would know an older one, and begin anew what it
-    /// has dropped.
+    /// Opens the copies placed on this node and initializes new logs, but deletes nothing. The
+    /// configuration may be a relayed one: after a restart the node would know only an older
+    /// version, and would initialize a deleted log again.
     pub(super) fn adopt_listed(&mut self, document: &Configuration) {
         if self.config.shards.is_none() {
             return;
         }
-        // Whoever cannot read all of it knows neither what was begun nor what was dropped since.
+        // With a corrupt configuration log, the node cannot know which logs it has initialized or
+        // dropped.
         let may_begin = self.raft.as_ref().is_none_or(|raft| !raft.abstains());
         document.shards().for_each(|shard| self.adopt_shard(shard, may_begin));
         self.refresh_all_terms();
@@ -247,9 +249,11 @@ impl Node {
 
     fn adopt_shard(&mut self, shard: ShardRef<'_>, may_begin: bool) {
         let (me, log) = (self.id(), shard.shard.log);
-        // Its store drops no log of a listed shard, so that what it has begun once is found there.
+        // The log of a listed shard is never deleted, so storage shows whether it was initialized
+        // before.
         let first = shard.shard.first_entry(me, ConfigVersion::ZERO);
-        // Who has lost its place votes on until the log has committed that it does not.
+        // A server that lost its placement keeps voting until the shard's log has committed its
+        // exclusion.
         let kept = self.shards.recovered.contains_key(&log);
         if !shard.shard.copies.contains_key(&me) && first.is_none() && !kept {
             return;
@@ -267,7 +271,7 @@ impl Node {
             (_, Some(first)) if faults::active(Fault::ShardFoundedTwice) => {
                 self.begin_shard(log, first);
             }
-            // What an import writes first does not begin the log yet.
+            // The first writes of an interrupted import do not count as an initialized log.
             (recovered, Some(first))
                 if origin.is_some() && may_begin && recovered.as_ref().is_none_or(is_unbegun) =>
             {
@@ -285,7 +289,7 @@ impl Node {
         }
     }
 
-    /// The database of a copy was dropped. Its log's number is never given again.
+    /// Closes the copy of a dropped shard. Its log id is never reused.
     fn forget_shard(&mut self, log: LogId) {
         self.shards.all.remove(&log);
         self.shards.owners.remove(&log);
@@ -298,8 +302,8 @@ impl Node {
         self.drop_log(log);
     }
 
-    /// Writes the first entry of a shard's log: the same on every node that may. It is committed by
-    /// the document that says so.
+    /// Writes the first entry of a shard's log. The entry is identical on all initial voters and
+    /// counts as committed, because the configuration entry that defines it is.
     fn begin_shard(&mut self, log: LogId, first: Entry) {
         let hard_state = HardState { term: first.term, vote: None, commit: first.index };
         let entries = vec![first];
@@ -318,16 +322,16 @@ impl Node {
             self.open_shard(log, recovered);
             self.refresh_terms(shard);
         } else if self.document.as_ref().is_some_and(|own| own.is_dropped(log)) {
-            // While its first entry was on its way to the disk. Where only others say so it stays, as in
-            // `adopt_listed`.
+            // The shard was dropped while its first entry was being written. A drop known only from
+            // a relayed configuration is ignored: see `adopt_listed`.
             self.drop_log(log);
         }
     }
 
-    /// A peer is about to stop: it is no good owner any more.
+    /// Reacts to a server that is shutting down, which should no longer be a preferred owner.
     pub(super) fn on_peer_leaving(&mut self) {
         self.refresh_all_terms();
-        // Nor a tie-breaker: it waits for its shards to do without it.
+        // Move the tie-breaker too: the server waits until its shards have a quorum without it.
         self.shards.hurry_duties(self.now);
     }
 
@@ -347,7 +351,7 @@ impl Node {
         }
     }
 
-    /// What the document says of a shard, for the copy of this node.
+    /// Derives the local copy's policy from the configuration.
     fn terms_of(&self, shard: ShardRef<'_>) -> Terms {
         let mut stay = shard.candidates().into_iter().filter(|node| self.may_lead(shard, *node));
         Terms {
@@ -363,12 +367,13 @@ impl Node {
         }
     }
 
-    /// Whether it stays, and could own the shard at once.
+    /// Whether `node` is not shutting down and could take over the shard immediately.
     fn may_lead(&self, shard: ShardRef<'_>, node: NodeId) -> bool {
         !self.peer_is_leaving(node) && !self.is_busy(shard, node)
     }
 
-    /// Whether a copy is not open yet, or applies what takes long: as the owner it would do that first.
+    /// Whether a copy is still opening or is applying a slow entry, which would delay it as the
+    /// owner.
     fn is_busy(&self, shard: ShardRef<'_>, node: NodeId) -> bool {
         let log = shard.shard.log;
         if node == self.id() {
@@ -400,7 +405,7 @@ impl Node {
         self.shards.next_duties = Some(self.now);
     }
 
-    /// Lets the shards do what is due.
+    /// Runs the shard timers and leader tasks that are due.
     pub(super) fn run_shards(&mut self) {
         let now = self.now;
         self.shards.tick_due(now);
@@ -412,8 +417,8 @@ impl Node {
         }
     }
 
-    /// What the leader of a shard's log owes to the document: the membership follows it, and it
-    /// learns which copies have caught up.
+    /// For each shard that this node leads: reconciles its membership with the configuration, and
+    /// reports the state of its log and copies to the coordinator.
     fn do_duties(&mut self) {
         self.duties.expire(self.now, self.config.timings.retry);
         let Some(document) = self.present().cloned() else { return };
@@ -444,14 +449,14 @@ impl Node {
         let (now, log) = (self.now, shard.shard.log);
         let Some(change) = self.planned_shard_change(shard) else { return };
         if let Some(held) = self.shards.touch(log) {
-            // Refused while another change is under way; planned again then.
+            // Fails while another change is in progress; the next run plans it again.
             let _ = held.change(now, change);
         }
     }
 
-    /// Who is to lead a log that this node leads, before it stops: somebody who stays. Out of the
-    /// configuration it leaves the log to those who are in it, even to one that stops as well, and not to
-    /// others who are out: they would hand it back.
+    /// Chooses the next leader for a log before this node stops, preferring a server that is not
+    /// shutting down. A removed node picks only servers in the configuration, even one that is
+    /// shutting down, because another removed node would hand the log back.
     pub(super) fn heir(&self, raft: &Raft) -> Option<NodeId> {
         let out = self.is_out();
         let may_lead = |node: NodeId| !out || view!(self).is_server(node);
@@ -460,7 +465,8 @@ impl Node {
         heir.or_else(|| raft.best_successor(self.now, may_lead).filter(|_| out))
     }
 
-    /// Hands the logs that this node leads to others, before it stops. Whether any is left to hand.
+    /// Transfers leadership of this node's shards before it stops. Returns whether any transfer is
+    /// outstanding.
     pub(super) fn hand_over_shards(&mut self) -> bool {
         let now = self.now;
         let mut left = false;
@@ -484,7 +490,7 @@ impl Node {
         left
     }
 
-    /// Hands out what has come of the shards that something happened to: messages, calls, answers.
+    /// Emits the messages, engine calls and replies of the affected shards.
     pub(super) fn drain_shards(&mut self) {
         let (mut small, mut forgotten) = (Small::default(), None);
         let cluster = self.identity.known_cluster().filter(|_| !self.stopped);
@@ -495,7 +501,8 @@ impl Node {
                     continue;
                 };
                 if is_bulky(&message) {
-                    // What is bulky goes alone, behind what was said before it.
+                    // A large message gets its own packet. Flush earlier messages first to preserve
+                    // the order.
                     send_small(&mut self.out, cluster, link, small.take(link));
                     push_packet(&mut self.out, link, &Packet::Raft { cluster, log, message });
                 } else {
@@ -524,7 +531,7 @@ impl Node {
             }
             let place = shard.next_place();
             let used = shard.take_used_stage();
-            // All of them first: what is done about one may bring the shard to say more.
+            // Collect all replies first, because handling one may make the shard produce more.
             let mut replies = Vec::new();
             while let Some(reply) = shard.next_reply() {
                 replies.push(reply);
@@ -542,7 +549,7 @@ impl Node {
                 self.sql.sql_owned_by(view!(self), log, owner);
             }
             if let Some(place) = place {
-                // A full copy on its way would go to the same place.
+                // A snapshot transfer in progress would write to the same generation.
                 self.copies.receiver.stop_transfer(context!(self), &mut self.shards, log);
                 restore::place_staged(context!(self), log, place);
             }
@@ -565,7 +572,7 @@ impl Node {
     }
 }
 
-/// Messages of several logs that go together, by link, in the order of the links.
+/// Small Raft messages of several logs, grouped into one packet per link and sorted by link.
 #[derive(Default)]
 struct Small(Vec<(LinkId, Vec<(LogId, Message)>)>);
 
@@ -606,5 +613,5 @@ fn is_bulky(message: &Message) -> bool {
     }
 }
 
-/// How soon a request that found nobody to serve it is tried again.
+/// The retry interval for a request that found no server to run it.
 pub(super) const TRY_AGAIN: Duration = Duration::from_millis(20);

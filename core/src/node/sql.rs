@@ -1,4 +1,5 @@
-//! Transactions on their way to the copy that can run them.
+//! Routes SQL requests to a copy that can run them, locally or on a peer, and retries them when
+//! that is safe.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,26 +27,26 @@ use crate::snapshot_read::{SnapshotId, SnapshotKey, SnapshotRequest};
 use crate::time::Time;
 use crate::wire::{self, PACKET_BYTES_MAX, Packet};
 
-/// Transactions of this node's own that may wait at one time.
+/// The maximum number of pending SQL requests on this node.
 const PENDING_MAX: usize = 16 * 1024;
 
 /// The most read snapshots of all copies on one node. Each holds a SQLite connection.
 const SNAPSHOTS_PER_NODE: usize = 256;
 
-/// How long a read waits for the copy at hand to have what it must see, before it goes to the owner.
+/// How long a read waits for the local copy to reach its required position before it falls back.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Who asked.
+/// The origin of a SQL request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Asker {
-    /// Somebody at this node, of this shard. If `as_configured`, what this node has shown before is not
-    /// waited for at any price.
+    /// A client of this node. `as_configured` marks a default read, which waits for the watermark
+    /// only on a best-effort basis.
     Own { id: CommandId, of: ShardId, as_configured: bool },
-    /// A peer, which passed it on.
+    /// A peer that forwarded the request.
     Peer { link: LinkId, id: u64 },
 }
 
-/// A transaction on its way.
+/// A SQL request that has no reply yet.
 #[derive(Clone, Debug)]
 struct Pending {
     asker: Asker,
@@ -53,15 +54,15 @@ struct Pending {
     transaction: Transaction,
     kind: SqlKind,
     deadline: Time,
-    /// Where it is: with the own copy, or over which link; `None`: waiting to be tried.
+    /// Where the request is running; `None` while it waits for a retry.
     with: Option<Where>,
-    /// Not before this.
+    /// The time of the next retry.
     next: Time,
-    /// Who is said to own the shard.
+    /// The owner according to the last redirect.
     hint: Option<NodeId>,
-    /// It was sent, in a session, to somebody of whom nothing was heard since: it may be done.
+    /// Whether an earlier attempt of this exactly-once write had an unknown outcome.
     doubtful: bool,
-    /// Since when too few are in reach for anybody to own it.
+    /// Since when the shard's quorum has been unreachable.
     lost_since: Option<Time>,
 }
 
@@ -78,12 +79,12 @@ enum Where {
     There(LinkId),
 }
 
-/// Transactions on their way.
+/// The pending SQL requests of this node.
 #[derive(Default, Debug)]
 pub(super) struct Sql {
     last: u64,
     pending: BTreeMap<RequestId, Pending>,
-    /// Those that wait to be tried, and those that give up, by time.
+    /// Retry times and deadlines, in order.
     waiting: BTreeSet<(Time, RequestId)>,
     pub(super) verify: Verifications,
     pub(super) shown: Shown,
@@ -115,7 +116,7 @@ impl Sql {
         first.into_iter().chain(self.verify.next()).min()
     }
 
-    /// A transaction of this node's own.
+    /// Handles a SQL request from a local client.
     pub(super) fn on_sql(
         &mut self,
         cx: &mut Context<'_>,
@@ -131,7 +132,7 @@ impl Sql {
             Ok(resolved) => resolved,
             Err(error) => {
                 let reply = match (kind, error) {
-                    // That it is gone is what was wanted.
+                    // A rollback of a transaction that no longer exists succeeds.
                     (SqlKind::Abandon(_), ShardError::TransactionLost { .. }) => {
                         Reply::Done { at: Position::default(), rows: Vec::new() }
                     }
@@ -145,7 +146,8 @@ impl Sql {
         self.enter(cx, local, asker, of.log, (transaction, kind), timeout);
     }
 
-    /// What a read must have seen, where that depends on the configuration.
+    /// Resolves the consistency level of a read, and validates tokens, sessions and transaction ids
+    /// against the shard.
     fn resolve(
         &self,
         cx: &View<'_>,
@@ -153,7 +155,7 @@ impl Sql {
         of: ShardId,
         kind: SqlKind,
     ) -> Result<SqlKind, ShardError> {
-        // Of writes, which are most, nothing of that is asked.
+        // Look the shard up lazily: writes, which are the majority, do not need it.
         let shard = || cx.document.and_then(|document| document.shard_of(of.log));
         let more = || shard().is_some_and(ShardRef::reads_are_linearizable);
         let consistency = match kind {
@@ -173,15 +175,15 @@ impl Sql {
                     let database = database.chars().take(80).collect();
                     return Err(ShardError::StaleToken { database });
                 }
-                // A token asks for no less than whoever has none gets.
+                // A read with a token is never weaker than one without.
                 if more() { Consistency::Holding(token.at) } else { Consistency::AtLeast(token.at) }
             }
-            // Whoever was handed the file is asked for it.
+            // Copies fetch the uploaded file from this node.
             SqlKind::Restore(upload) => {
                 let node = cx.id();
                 return Ok(SqlKind::Restore(Upload { node, ..upload }));
             }
-            // A session of a database of the same name that is not there any more, or elsewhere.
+            // The session belongs to a dropped database of the same name, or to another cluster.
             SqlKind::Once(once) | SqlKind::Finish(_, Some(once))
                 if once.log != of.log || is_elsewhere(cx, once.cluster) =>
             {
@@ -190,7 +192,7 @@ impl Sql {
             SqlKind::Step(begun) | SqlKind::Finish(begun, _) | SqlKind::Abandon(begun)
                 if begun.shard != of =>
             {
-                let reason = "its database was dropped, or is another cluster's".to_owned();
+                let reason = "its database was dropped or belongs to another cluster".to_owned();
                 return Err(ShardError::TransactionLost { reason });
             }
             other => return Ok(other),
@@ -198,7 +200,8 @@ impl Sql {
         Ok(SqlKind::Read(consistency))
     }
 
-    /// A peer passes a transaction on: it is run here or not at all. Only servers of the cluster may.
+    /// Handles a forwarded request, which is never forwarded again. Only servers of the cluster may
+    /// send one.
     pub(super) fn on_peer_sql(
         &mut self,
         cx: &mut Context<'_>,
@@ -250,7 +253,7 @@ impl Sql {
         self.try_sql(cx, local, id);
     }
 
-    /// Gives a transaction to whoever can run it.
+    /// Runs a request locally, forwards it, or schedules a retry.
     fn try_sql(&mut self, cx: &mut Context<'_>, local: &mut LocalShards<'_>, id: RequestId) {
         let Some(pending) = self.pending.get(&id) else { return };
         let (log, kind, deadline) = (pending.log, pending.kind, pending.deadline);
@@ -267,7 +270,7 @@ impl Sql {
             self.settle_sql(cx, local.shards, id, Reply::Failed(error));
             return;
         }
-        // A copy that does not come to what was seen in a while leaves it to others.
+        // Leave time for a fallback in case the copy does not reach the required position.
         let deadline = match kind {
             SqlKind::Read(Consistency::AtLeast(_)) if !passed_on => {
                 deadline.min(now + (deadline.since(now) / 2).min(PATIENCE))
@@ -336,12 +339,12 @@ impl Sql {
         };
         self.place(id, Where::There(link));
         let left = u32::try_from(deadline.since(now).as_millis()).unwrap_or(u32::MAX);
-        // A little less than this node waits, so that the answer is here in time.
+        // Use a slightly shorter timeout on the peer, so that its reply arrives in time.
         let timeout_ms = left.saturating_sub(left / 16).max(1);
         let packet = Packet::Sql { id: id.0, log, transaction, kind, timeout_ms };
         let bytes = wire::encode_packet(&packet);
         if bytes.len() > PACKET_BYTES_MAX {
-            // Whoever asked can ask there: a link that was given this would end.
+            // An oversized packet would close the link, so redirect the client instead.
             let owner = cx.links.all.get(&link).map(|link| link.peer);
             self.settle_sql(cx, local.shards, id, Reply::Failed(ShardError::NotOwner { owner }));
             return;
@@ -349,8 +352,8 @@ impl Sql {
         cx.out.push_back(Output::Packet { link, bytes: bytes.into() });
     }
 
-    /// Nobody waits for what that server does in an interactive transaction. If it does not hear of it,
-    /// the transaction ends when nothing has been asked of it for a while.
+    /// Asks a peer to roll back an interactive transaction, without waiting for a reply. If the
+    /// message is lost, the idle timeout ends the transaction.
     fn abandon_there(&mut self, cx: &mut Context<'_>, link: LinkId, log: LogId, of: TransactionId) {
         self.last += 1;
         let (id, transaction, kind) = (self.last, Transaction::default(), SqlKind::Abandon(of));
@@ -373,7 +376,7 @@ impl Sql {
         }
     }
 
-    /// The owner, as far as is known; for reads of any copy, any that serves.
+    /// The server to forward to: the presumed owner, or any online copy for a read that allows it.
     fn whom_to_pass_to(&self, cx: &View<'_>, shards: &Shards, id: RequestId) -> Option<NodeId> {
         let pending = self.pending.get(&id)?;
         let me = cx.id();
@@ -393,13 +396,13 @@ impl Sql {
             return serving.min_by_key(too_old);
         }
         let fit = || shard.candidates().into_iter().find(reached);
-        // One whose copy is of no use may lead all the same, and can say what is wrong with it.
+        // A master with an unusable copy may still be the leader, and can report the problem.
         let any = || shard.masters().map(|(node, _)| node).find(reached);
         known.filter(reached).or_else(fit).or_else(any)
     }
 
-    /// What needs the owner is refused as soon as it is clear that there can be none: too few are in
-    /// reach, and have been for longer than an election takes.
+    /// Fails a request that needs the owner once the shard's quorum has been unreachable for longer
+    /// than an election takes.
     fn lost_for_good(
         &mut self,
         cx: &View<'_>,
@@ -422,7 +425,7 @@ impl Sql {
         })
     }
 
-    /// A copy of this node has answered.
+    /// Handles a reply from a local copy.
     pub(super) fn on_shard_reply(
         &mut self,
         cx: &mut Context<'_>,
@@ -455,7 +458,7 @@ impl Sql {
         }
     }
 
-    /// A peer has answered.
+    /// Handles a peer's reply to a forwarded request.
     pub(super) fn on_sql_reply(
         &mut self,
         cx: &mut Context<'_>,
@@ -483,7 +486,7 @@ impl Sql {
         let Some(pending) = self.pending.get_mut(&id) else { return };
         let own = matches!(pending.asker, Asker::Own { .. });
         match reply {
-            // Nothing ran: there is time to find the owner.
+            // Nothing was executed, and there is time left to find the owner.
             Reply::Failed(ShardError::NotOwner { owner }) if own && cx.now < pending.deadline => {
                 let told = owner.filter(|node| Some(*node) != pending.hint);
                 pending.hint = owner;
@@ -492,7 +495,7 @@ impl Sql {
                     None => self.try_later(cx.now, id),
                 }
             }
-            // The session knows what became of it.
+            // Retrying is safe, because the session deduplicates the write.
             Reply::Failed(ShardError::OutcomeUnknown)
                 if own && pending.kind.once().is_some() && cx.now < pending.deadline =>
             {
@@ -503,7 +506,8 @@ impl Sql {
         }
     }
 
-    /// Reads otherwise, if that may do. Whether it does.
+    /// Retries a failed read with its fallback consistency level, if it has one. Returns whether it
+    /// did.
     fn read_instead(
         &mut self,
         cx: &mut Context<'_>,
@@ -538,7 +542,7 @@ impl Sql {
         reply: Reply,
     ) {
         let Some(pending) = self.pending.remove(&id) else { return };
-        // That it did not run now says nothing of what became of it before.
+        // The failure of this attempt says nothing about an earlier one with an unknown outcome.
         let reply = match reply {
             reply if pending.doubtful && !reply.is_final() => {
                 Reply::Failed(ShardError::OutcomeUnknown)
@@ -554,7 +558,7 @@ impl Sql {
         match asker {
             Asker::Own { id, of, .. } => {
                 self.shown.answered(of, &reply);
-                // Log and database have other meanings in another cluster.
+                // Log and database ids are meaningless in another cluster.
                 let of = Some(of).filter(|of| serves(cx, of.cluster));
                 cx.out.push_back(Output::SqlReply { id, reply, of });
             }
@@ -563,14 +567,14 @@ impl Sql {
             }
             Asker::Peer { .. } => {
                 if let Reply::Began { transaction } = reply {
-                    // Nobody knows of it, and nobody else writes while it is open.
+                    // The requester is gone, and the open transaction would block all other writes.
                     self.undo_unheard(cx.now, shards, transaction);
                 }
             }
         }
     }
 
-    /// Undoes a transaction that nobody has heard of.
+    /// Rolls back an interactive transaction whose id never reached the client.
     fn undo_unheard(&mut self, now: Time, shards: &mut Shards, of: TransactionId) {
         self.last += 1;
         let (now, id) = (now, RequestId(self.last));
@@ -579,7 +583,7 @@ impl Sql {
         }
     }
 
-    /// Tries those whose time has come, and gives up those whose time is up.
+    /// Retries the requests that are due, and fails those past their deadline.
     pub(super) fn drive_sql(&mut self, cx: &mut Context<'_>, local: &mut LocalShards<'_>) {
         let now = cx.now;
         let done = self.verify.drive_verify(cx, local.shards);
@@ -602,10 +606,9 @@ impl Sql {
             return;
         }
         let error = match (pending.with, pending.kind) {
-            // The engine may never come to its end, or to its beginning behind another. What it answers
-            // later is dropped.
+            // The engine may be stuck in this read or an earlier one. A late result is discarded.
             (Some(Where::Here), SqlKind::Read(_)) => ShardError::TimedOut,
-            // The own copy gives up by itself, and knows better what has been done.
+            // The local shard enforces the deadline itself and knows whether the write was applied.
             (Some(Where::Here), _) => {
                 let at = cx.now + TRY_AGAIN * 5;
                 self.waiting.insert((at, id));
@@ -626,14 +629,14 @@ impl Sql {
             (Some(Where::There(link)), SqlKind::Step(of)) => {
                 let log = pending.log;
                 self.abandon_there(cx, link, log, of);
-                transaction_lost("the server that has it open did not answer in time")
+                transaction_lost("the server that runs the transaction did not respond in time")
             }
             (None, _) => reach::why_nobody(cx, shards, pending.log),
         };
         self.settle_sql(cx, shards, id, Reply::Failed(error));
     }
 
-    /// The database of a shard was dropped: what its copy was asked for is answered by nobody else.
+    /// Fails the requests that were running on the local copy of a dropped shard.
     pub(super) fn sql_shard_gone(&mut self, cx: &mut Context<'_>, shards: &mut Shards, log: LogId) {
         let here = |p: &Pending| p.log == log && p.with == Some(Where::Here);
         let left: Vec<(RequestId, SqlKind)> = self
@@ -660,8 +663,8 @@ impl Sql {
         }
     }
 
-    /// Somebody owns a shard from now on. What was passed to who did before, who may be stopped for long
-    /// and never answer, is passed on, where it may be asked for twice.
+    /// Reroutes requests to a shard's new owner if they are safe to repeat. The previous owner may
+    /// be paused and never reply.
     pub(super) fn sql_owned_by(&mut self, cx: &View<'_>, log: LogId, owner: NodeId) {
         let elsewhere = |p: &Pending| match p.with {
             Some(Where::There(link)) if p.log == log && !p.kind.any_copy_will_do() => {
@@ -675,7 +678,7 @@ impl Sql {
             match pending.kind {
                 SqlKind::Once(_) | SqlKind::Finish(_, Some(_)) => pending.doubtful = true,
                 SqlKind::Read(_) | SqlKind::OpenSession | SqlKind::Begin | SqlKind::Abandon(_) => {}
-                // Whoever has it is waited for: nobody else knows what becomes of it.
+                // These are not safe to repeat, so keep waiting for the previous owner.
                 SqlKind::Write
                 | SqlKind::Restore(_)
                 | SqlKind::Compare
@@ -687,7 +690,8 @@ impl Sql {
         }
     }
 
-    /// What was on its way over a link that is gone: a write may have been done.
+    /// Retries or fails the requests that were forwarded on a closed link. A write may have been
+    /// applied.
     pub(super) fn sql_link_down(
         &mut self,
         cx: &mut Context<'_>,
@@ -708,14 +712,15 @@ impl Sql {
                     let error = ShardError::OutcomeUnknown;
                     self.settle_sql(cx, local.shards, id, Reply::Failed(error));
                 }
-                // What of it was done nobody here knows any more, and nobody will: nothing is asked of
-                // the transaction again.
+                // It is unknown which statements of the step ran, so the transaction cannot
+                // continue.
                 SqlKind::Step(_) => {
-                    let error =
-                        transaction_lost("the link to the server that has it open is broken");
+                    let error = transaction_lost(
+                        "the connection to the server that runs the transaction was lost",
+                    );
                     self.settle_sql(cx, local.shards, id, Reply::Failed(error));
                 }
-                // It is sent again: if it was done, the session knows.
+                // Retrying is safe, because the session deduplicates the write.
                 SqlKind::Once(_) | SqlKind::Finish(_, Some(_)) => {
                     if let Some(pending) = self.pending.get_mut(&id) {
                         pending.doubtful = true;
@@ -732,8 +737,8 @@ impl Sql {
     }
 }
 
-/// What a read of this node asks for once its copy does not come to what it must have: the owner, or
-/// if that is only what this node has shown before, whatever there is.
+/// The consistency level to use after a copy failed to reach a read's position. A default read
+/// accepts the local state; a read with a token goes to the owner.
 fn instead(pending: &Pending, error: &ShardError) -> Option<Consistency> {
     let SqlKind::Read(Consistency::AtLeast(at)) = pending.kind else { return None };
     match (error, pending.asker) {
@@ -758,7 +763,7 @@ fn is_elsewhere(cx: &View<'_>, cluster: ClusterId) -> bool {
     !serves(cx, cluster) && !faults::active(Fault::SessionOfAnotherCluster)
 }
 
-/// Whether this node serves that cluster: it may when that it belongs to it is not durable yet.
+/// Whether this node serves `cluster`, which it may do before its membership is durable.
 fn serves(cx: &View<'_>, cluster: ClusterId) -> bool {
     cx.document.is_some_and(|document| document.cluster == cluster)
 }
@@ -768,9 +773,9 @@ fn shard_named(cx: &View<'_>, database: &str, shard: Option<&str>) -> Result<Sha
     let Some(document) = document else {
         let reason = match cx.state {
             State::Member | State::Returning => {
-                "this node has joined, and the configuration has not come yet".to_owned()
+                "this node has joined but has not received the cluster configuration yet".to_owned()
             }
-            state => format!("this node is no member of a cluster: it is {state}"),
+            state => format!("this node is not a cluster member (state: {state})"),
         };
         return Err(ShardError::Unavailable(reason));
     };
@@ -819,8 +824,8 @@ fn serve_snapshot_request(
     Ok(())
 }
 
-/// The answer for an interactive transaction that this node knows to be open nowhere any more. What
-/// a session may know of it is for the owner to say.
+/// The reply for an interactive transaction that is known to be closed. A commit with an
+/// idempotency key is excluded, because only the owner knows its outcome.
 fn over_for_good(shards: &Shards, log: LogId, kind: SqlKind) -> Option<Reply> {
     let (SqlKind::Step(of) | SqlKind::Finish(of, None) | SqlKind::Abandon(of)) = kind else {
         return None;
@@ -832,7 +837,7 @@ fn over_for_good(shards: &Shards, log: LogId, kind: SqlKind) -> Option<Reply> {
     })
 }
 
-/// Whether the own copy is the one to ask.
+/// Whether the local copy should run a request of this kind.
 fn can_run_here(cx: &View<'_>, shards: &Shards, log: LogId, kind: SqlKind) -> bool {
     let Some(shard) = shards.all.get(&log) else { return false };
     let document = cx.document;
@@ -844,8 +849,8 @@ fn can_run_here(cx: &View<'_>, shards: &Shards, log: LogId, kind: SqlKind) -> bo
     listed.is_some_and(|s| is_online(s, me)) && shard.broken().is_none()
 }
 
-/// Until when a read may go on whose time is up: one that is being run is not begun anew elsewhere, where
-/// it would take as long. Whoever it was passed to says when it does not run.
+/// The extended deadline of a read that is still executing at its deadline. Restarting it elsewhere
+/// would take just as long. A peer reports by itself if a forwarded read is not executing.
 fn runs_on(now: Time, shards: &Shards, id: RequestId, pending: &Pending) -> Option<Time> {
     let until = pending.deadline + Duration::from_millis(SqlLimits::default().time_ms);
     let runs = match pending.with {

@@ -26,7 +26,7 @@ impl SqliteVersions {
         (newer || sender == report.node) && self.reports.insert(report.node, report) != Some(report)
     }
 
-    /// The last known version of a server, given its last start in the cluster configuration.
+    /// The last known version of a server, given its last incarnation in the cluster configuration.
     fn get(&self, node: NodeId, start: Option<Start>) -> Option<SqliteVersion> {
         let implied = start.and_then(|start| implied_report(node, start));
         let reports = implied.iter().chain(self.reports.get(&node));

@@ -1,11 +1,13 @@
-//! Another process that runs with this node's id, on a copy of its directory.
+//! Handles another process that runs with this node's id, on a clone of its data directory.
 //!
-//! Whoever remembers the starts of this node finds out which of the two is the old one (see `links`).
-//! Where nobody else is in reach they settle it between them: who takes no part gives way to who
-//! takes part in their cluster since a start that its own directory does not know, with a log that
-//! goes no less far. Neither gives way where both take part or none does: nothing tells which of them
-//! is the right one, and it is for an operator, who is told by the adapter. Nor does one that decides
-//! alone, though it takes no part while it starts: it may have acknowledged what the other one lacks.
+//! Normally a peer that remembers this node's incarnations detects the stale process. If no such
+//! peer is reachable, the two decide between themselves. An inactive node stops if the other is an
+//! active member of the same cluster, runs an incarnation unknown to this directory, and has a log
+//! at least as long.
+//!
+//! If both or neither are active, nothing shows which one is right, so both keep running and the
+//! adapter warns the operator. A node that is a quorum by itself never stops, even while it is
+//! starting: it may have acknowledged writes that the other lacks.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,13 +21,13 @@ use crate::raft::{Quorum, Raft};
 use crate::time::Time;
 use crate::wire::{self, Acknowledged, Hello, Packet, StaleReason};
 
-/// Links to such processes at one time.
+/// The maximum number of links to processes with this node's id.
 const TWINS_MAX: usize = 4;
 
 /// The links to other processes that use this node's id.
 #[derive(Default, Debug)]
 pub(super) struct Twins {
-    /// To processes that run with this node's own id, and since when: see `twin`.
+    /// Links to processes with this node's own id, and when each was opened.
     twins: BTreeMap<LinkId, Time>,
 }
 
@@ -71,7 +73,7 @@ impl Twins {
                     cx.send_packet(link, &Packet::Stale(reason));
                     return Some(StopReason::StaleDisk(reason));
                 }
-                // The link stays: the other one may have to say that it is the old one.
+                // Keep the link open: the other process may still report that it is the stale one.
             }
             Ok(Packet::Stale(reason)) => {
                 let event = Event::StalePeer { peer: cx.id(), reason };
@@ -92,7 +94,7 @@ impl Twins {
         cx.out.push_back(Output::Close { link });
     }
 
-    /// They are met anew from time to time: what they take part in may change.
+    /// Closes these links periodically, so that the comparison is repeated with the current state.
     pub(super) fn close_old_twins(&mut self, cx: &mut Context<'_>) {
         let (now, limit) = (cx.now, cx.config.timings.silence());
         let old = self.twins.iter().filter(|(_, up)| now.since(**up) > limit);
@@ -101,7 +103,7 @@ impl Twins {
     }
 }
 
-/// Whoever takes part vouches for its start as others would, and for its log.
+/// An active member includes its own incarnation and log position, as a peer would report them.
 fn hello_to_twin(cx: &View<'_>) -> Hello {
     let raft = cx.raft.filter(|_| takes_part(cx));
     let acknowledged = raft.zip(cx.identity.cluster).map(|(raft, cluster)| Acknowledged {

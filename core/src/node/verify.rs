@@ -1,5 +1,5 @@
-//! Comparing the copies of a shard at one position: the leader of its log puts a mark, and gathers what
-//! each copy is there.
+//! Compares the copies of a shard. The leader appends a marker entry and collects each copy's hash
+//! at that position.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,10 +14,9 @@ use crate::shard::{CopyHash, Hashed, Mark, NoHash, Reply, RequestId, ShardError}
 use crate::time::Time;
 use crate::wire::Packet;
 
-/// Hashes that other nodes wait for at one time.
+/// The maximum number of pending hash requests from peers.
 const OWED_MAX: usize = 64;
 
-/// A comparison under way.
 #[derive(Debug)]
 struct Running {
     id: RequestId,
@@ -29,7 +28,7 @@ struct Running {
 /// The result of a request, to be passed back to the SQL router.
 pub(super) type Completion = (RequestId, Reply);
 
-/// Comparisons of this node, and hashes that it owes to others.
+/// The comparisons that this node leads, and the hash requests from peers.
 #[derive(Default, Debug)]
 pub(super) struct Verifications {
     last: u64,
@@ -45,7 +44,8 @@ impl Verifications {
         self.running.values().map(|running| running.until).min()
     }
 
-    /// Compares the copies of a shard whose log this node leads; answered by its deadline.
+    /// Starts comparing the copies of a shard that this node leads. The request gets a reply by its
+    /// deadline.
     pub(super) fn compare_copies(
         &mut self,
         cx: &mut Context<'_>,
@@ -59,7 +59,7 @@ impl Verifications {
             Some(shard) => shard.shard.copies.keys().copied().collect(),
             None => BTreeSet::new(),
         };
-        // Only who leads in a term may name marks by it.
+        // Markers are named by term, so only that term's leader may create them.
         if !shards.all.get(&log).is_some_and(|held| held.log().is_settled_leader()) {
             return Err(ShardError::NotOwner { owner: None });
         }
@@ -68,12 +68,13 @@ impl Verifications {
         let number = self.last;
         let shard = shards.touch(log).filter(|_| !under_way).ok_or(ShardError::Busy)?;
         let mark = Mark { term: shard.log().term(), number };
-        // Nobody is asked to wait for a mark that was not put. It leaves this node when all that
-        // happened at this time is sent, behind the packets below: who gets it expects it.
+        // Append the marker first, so that no peer waits for one that failed. The entry is sent at
+        // the end of this input, after the packets below, so peers already expect it when it
+        // arrives.
         shard.put_mark(now, mark)?;
         let mut running = Running { id, until, waiting: BTreeMap::new(), told: BTreeMap::new() };
         let left = until.since(now);
-        // So that what a copy has to say is here in time.
+        // Use a slightly shorter timeout on the copies, so that their responses arrive in time.
         let left = left.saturating_sub(left / 16);
         if nodes.contains(&me) {
             shard.expect_mark(now, mark, now + left);
@@ -95,7 +96,7 @@ impl Verifications {
         Ok(())
     }
 
-    /// Another node compares copies, and asks what this node's is at a mark.
+    /// Handles the leader's request for the local copy's hash at a marker.
     pub(super) fn on_verify(
         &mut self,
         cx: &mut Context<'_>,
@@ -117,7 +118,7 @@ impl Verifications {
         self.owed.insert((log, mark), (link, now + timeout * 2));
     }
 
-    /// This node's own copy has come to a mark, or will not.
+    /// Delivers the local copy's hash at a marker, or the reason why there is none.
     pub(super) fn on_own_hash(
         &mut self,
         cx: &mut Context<'_>,
@@ -134,7 +135,7 @@ impl Verifications {
         self.on_hash(cx.id(), None, (log, mark), hashed)
     }
 
-    /// A peer says what its copy is at a mark.
+    /// Records a peer's hash at a marker.
     pub(super) fn on_verified(
         &mut self,
         (link, peer): (LinkId, NodeId),
@@ -160,7 +161,7 @@ impl Verifications {
         if running.waiting.is_empty() { self.tell_comparison(of) } else { None }
     }
 
-    /// Those that were asked over a link that is gone do not answer any more.
+    /// Marks the servers that were queried over a closed link as unreachable.
     pub(super) fn verify_link_down(&mut self, link: LinkId) -> Vec<Completion> {
         self.owed.retain(|_, (of, _)| *of != link);
         let mut lost = Vec::new();
@@ -172,8 +173,8 @@ impl Verifications {
         lost.into_iter().filter_map(fail).collect()
     }
 
-    /// Tells of comparisons whose time is up, and ends those whose mark may have been lost: whoever
-    /// asked finds the next owner.
+    /// Finishes comparisons that have timed out. After a loss of leadership the marker may be lost,
+    /// so those requests are redirected to the next owner.
     pub(super) fn drive_verify(&mut self, cx: &View<'_>, shards: &Shards) -> Vec<Completion> {
         if self.running.is_empty() && self.owed.is_empty() {
             return Vec::new();

@@ -1,4 +1,4 @@
-//! Changes of membership: joint whenever voters or the tie-breaker change.
+//! Membership changes. Any change of the voters or the tie-breaker uses joint consensus.
 
 use std::collections::BTreeSet;
 
@@ -10,55 +10,62 @@ use crate::faults::{self, Fault};
 use crate::marks::sometimes;
 use crate::time::Time;
 
-/// A change of membership.
+/// A requested membership change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Change {
-    /// The voters and the tie-breaker to come.
+    /// The new voters and tie-breaker.
     pub half: Half,
-    /// The learners to come.
+    /// The new learners.
     pub learners: BTreeSet<NodeId>,
-    /// The configuration version that it implements.
+    /// The cluster configuration version that the change implements.
     pub version: ConfigVersion,
 }
 
-/// Why a change of membership was refused. Nothing was appended.
+/// Why a membership change was rejected. Nothing was appended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum ChangeError {
-    /// Ask the leader.
+    /// This node is not the leader.
     #[error("not the leader")]
     NotLeader,
-    /// A leader that has not committed an entry of its own term may not know of a change that a
-    /// predecessor committed.
+    /// The leader has not committed an entry in its term, so it cannot tell whether a predecessor's
+    /// change was committed.
     #[error("the leader has not committed an entry of its own term yet")]
     NoOwnEntry,
-    /// One change at a time.
+    /// Another change is in progress.
     #[error("a change is under way")]
     InProgress,
-    /// The membership in force implements a later version of the configuration.
-    #[error("the change implements configuration version {asked}, {held} is implemented already")]
+    /// The current membership implements a later configuration version.
+    #[error(
+        "the change is for configuration version {asked}, but the membership is already at \
+         version {held}"
+    )]
     OldVersion {
-        /// Of the change.
+        /// The version of the change.
         asked: ConfigVersion,
-        /// Of the membership in force.
+        /// The version of the current membership.
         held: ConfigVersion,
     },
-    /// A voter to be is no learner, or does not answer, or has not caught up.
-    #[error("{0:?} is not a learner that has caught up")]
+    /// A new voter is not a learner, is unresponsive or has not caught up.
+    #[error("node {0} is not a learner that has caught up")]
     NotCaughtUp(NodeId),
-    /// Somebody must decide, and the tie-breaker must be a voter.
-    #[error("the change would leave no voters, or a tie-breaker who is none")]
+    /// There are no voters, the tie-breaker is not a voter, or a node is both voter and learner.
+    #[error(
+        "invalid membership: it needs at least one voter, the tie-breaker must be a voter, and no \
+         voter may be a learner"
+    )]
     Malformed,
-    /// The leader hands over.
+    /// A leadership transfer is in progress.
     #[error("the leader is handing over")]
     Transferring,
 }
 
 impl Raft {
-    /// Changes the membership. If voters or tie-breaker change, the first entry is a joint one, and
-    /// whoever leads when it is committed appends the second.
+    /// Starts a membership change and returns the index of its entry. If the voters or the
+    /// tie-breaker change, that entry is a joint membership, and the node that leads when it
+    /// commits appends the final one.
     ///
     /// # Errors
-    /// [`ChangeError`]: nothing was appended.
+    /// A [`ChangeError`] if the change is rejected. Nothing is appended.
     pub fn change(&mut self, now: Time, change: Change) -> Result<Index, ChangeError> {
         self.check_change(now, &change)?;
         let Change { half, learners, version } = change;
@@ -97,15 +104,17 @@ impl Raft {
         lagging.map_or(Ok(()), |voter| Err(ChangeError::NotCaughtUp(*voter)))
     }
 
-    /// Appends a membership, in force from now on, and sends to whoever it adds.
+    /// Appends a membership entry, which takes effect immediately, and starts replicating to new
+    /// members.
     fn append_membership(&mut self, now: Time, membership: Membership) -> Index {
         let last = self.log.last_index();
         let mut members = membership.members();
         members.remove(&self.settings.node);
         let index = self.append_own(Payload::Membership(membership));
         if let Office::Leader(leading) = &mut self.office {
-            // Whoever is out hears no more of it; that it is out it is told by the configuration. What it
-            // was sent before it may still acknowledge, and that counts where it had a vote.
+            // Removed members get no further messages; they learn of their removal from the cluster
+            // configuration. Keep their match index: they may still acknowledge earlier entries,
+            // which counts under the memberships in which they voted.
             let Leading { progress, departed, .. } = &mut **leading;
             departed.extend(progress.iter().map(|(member, progress)| (*member, progress.matched)));
             departed.retain(|node, _| !members.contains(node) && self.log.remembers(*node));
@@ -114,19 +123,20 @@ impl Raft {
                 progress.entry(member).or_insert_with(|| Progress::new(last, now));
             }
         }
-        // With fewer voters, what is there may be enough already.
+        // With fewer voters, the existing acknowledgements may already form a quorum.
         self.advance_commit(now);
         index
     }
 
-    /// Something was committed: leave a joint membership that is; step down if no longer a voter.
+    /// Continues once the latest membership is committed: leaves joint consensus, or transfers
+    /// leadership if this node is no longer a voter.
     pub(super) fn continue_change(&mut self, now: Time) {
         if !self.is_settled_leader() || self.log.membership_index() > self.commit {
             return;
         }
         let present = self.log.membership();
         if present.is_joint() {
-            // Also a leader that has inherited the joint entry comes by here, with its own first.
+            // A leader that inherited the joint entry also gets here, once its first entry commits.
             let left = Membership { outgoing: None, ..present.clone() };
             self.append_membership(now, left);
         } else if !present.is_voter(self.settings.node) && !self.is_transferring() {

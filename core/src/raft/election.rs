@@ -1,4 +1,4 @@
-//! Terms, pre-votes, votes, hand-over.
+//! Leader election: terms, pre-votes, votes and leadership transfer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,15 +13,15 @@ use crate::marks::sometimes;
 use crate::time::Time;
 
 impl Raft {
-    /// A message of a higher term. Returns whether it is to be looked at further.
+    /// Handles a message with a higher term. Returns whether it needs further processing.
     pub(super) fn meet_higher_term(&mut self, now: Time, from: NodeId, message: &Message) -> bool {
         match &message.body {
-            // Asks without changing anything, here or there.
+            // A pre-vote changes no state on either side.
             Body::PreVote { next, last_index, last_term } => {
                 self.on_pre_vote(now, from, *next, *last_index, *last_term);
                 return false;
             }
-            // A node that comes back with a higher term must not disrupt a leader that is there.
+            // A node that returns with a higher term must not disrupt a live leader.
             Body::Vote { transfer: false, .. } if self.has_lease(now) => {
                 sometimes!(DisruptionIgnored);
                 return false;
@@ -32,7 +32,7 @@ impl Raft {
         true
     }
 
-    /// A message of a term that is over: its sender must learn that.
+    /// Responds to a request from an earlier term, so that its sender learns the current one.
     pub(super) fn answer_lower_term(&mut self, from: NodeId, message: &Message) {
         let body = match &message.body {
             Body::Append { prev_index, .. } => Body::AppendRefused {
@@ -49,7 +49,8 @@ impl Raft {
         self.send(from, body, Rests::State);
     }
 
-    /// Whether a leader is there whose followers owe it their silence towards candidates.
+    /// Whether this node leads, or has heard from a leader within the minimum election timeout. It
+    /// then rejects candidates.
     fn has_lease(&self, now: Time) -> bool {
         match &self.office {
             Office::Leader(_) => true,
@@ -62,15 +63,16 @@ impl Raft {
         }
     }
 
-    /// Enters `term` as a follower of nobody yet.
+    /// Becomes a follower in `term`, with no known leader.
     pub(super) fn adopt(&mut self, now: Time, term: Term) {
         self.enter(term);
         self.reset_election(now);
     }
 
-    /// There is such a term: what was said in an earlier one is over.
+    /// Advances to `term`, clears the vote and the leader, and drops messages held back from the
+    /// old term.
     pub(super) fn enter(&mut self, term: Term) {
-        assert!(term > self.term, "terms never fall");
+        assert!(term > self.term, "the term must increase");
         self.leave_office();
         self.term = term;
         self.vote = None;
@@ -80,7 +82,7 @@ impl Raft {
         self.write_state();
     }
 
-    /// Steps down within the term.
+    /// Steps down without changing the term.
     pub(super) fn resign(&mut self, now: Time) {
         self.leave_office();
         self.leader = None;
@@ -93,7 +95,7 @@ impl Raft {
         self.office = Office::Follower;
     }
 
-    /// The sender is the leader of this term.
+    /// Recognizes `leader` as the leader of the current term.
     pub(super) fn follow(&mut self, now: Time, leader: NodeId) {
         assert!(
             !self.is_leader(),
@@ -108,12 +110,13 @@ impl Raft {
     }
 
     pub(super) fn campaign_if_voter(&mut self, now: Time) {
-        // A learner does not campaign; but it answers, for it may be a voter without knowing yet.
-        // A voter that is none by an uncommitted entry does: the others may lack that entry, need
-        // its vote, and never get it, for its log is longer (Ongaro's thesis, section 4.2.2).
+        // A learner does not campaign, but it does vote, because it may have been promoted without
+        // knowing. A voter removed by an uncommitted entry still campaigns: the others may lack
+        // that entry and need its vote, which it would never grant because its log is longer
+        // (Ongaro's thesis, section 4.2.2).
         if self.abstains || !self.may_vote() {
             sometimes!(self.abstains, VoterAbstains);
-            // Nor does it take for its leader one that has long been silent, and may be none.
+            // Forget a leader that has been silent for too long, since it may have been deposed.
             let silent = |heard| now.since(heard) >= self.settings.election_min;
             if self.leader_heard.is_none_or(silent) {
                 self.leader = None;
@@ -123,8 +126,8 @@ impl Raft {
         }
         let me = self.settings.node;
         if matches!(&self.office, Office::Candidate { granted, .. } if !granted.contains(&me)) {
-            // Its own vote is still being written. In a new term it would have to be written again,
-            // and a disk slower than an election would never see one through.
+            // The node's own vote is still being persisted. A new term would need a new write, so a
+            // disk slower than the election timeout would never complete an election.
             sometimes!(OwnVoteSlow);
             return;
         }
@@ -134,7 +137,7 @@ impl Raft {
     fn pre_campaign(&mut self, now: Time) {
         self.campaigns += 1;
         self.leader = None;
-        // Disks may take longer than an election: who has voted in this term is not asked for nothing.
+        // Keep the votes of the current term: with slow disks, the missing ones may still arrive.
         let votes = match &mut self.office {
             Office::Candidate { granted: votes, .. } | Office::PreCandidate { votes, .. } => {
                 std::mem::take(votes)
@@ -169,8 +172,11 @@ impl Raft {
         }
     }
 
-    /// How many terms are passed over. Whoever decides alone could be put back to a time before its last start
-    /// without anybody noticing, and would name other entries as it did then, and sessions by them.
+    /// The number of terms to skip, at random, in a sole voter's first election after a restart.
+    ///
+    /// No peer can notice that such a node was restored from a backup. If it reused a term, new
+    /// entries would get the index and term of lost ones, and so would the session IDs derived from
+    /// them.
     fn leap(&mut self) -> u64 {
         let alone = self.settings.content == Content::Apart && self.other_voters().is_empty();
         let was_led = self.log.last_index() > Index(1);
@@ -264,7 +270,8 @@ impl Raft {
                 };
                 (yes.clone(), no.clone())
             }
-            // Only if it has stood since its start: before, it may have led in this term.
+            // A late vote counts only if this process ran the campaign. Before a restart, the node
+            // may already have led in this term.
             Office::PreCandidate { votes, .. } if granted && votes.contains(&me) => {
                 votes.insert(from);
                 (votes.clone(), BTreeSet::new())
@@ -308,11 +315,11 @@ impl Raft {
         self.tick_leader(now);
     }
 
-    /// Hands leadership to `to` as soon as it holds the whole log. Proposals are refused meanwhile;
-    /// after an election time-out without success the leader goes on.
+    /// Transfers leadership to `to` once it has the whole log. Proposals are rejected meanwhile. If
+    /// the transfer does not complete within an election timeout, this node remains leader.
     ///
     /// # Errors
-    /// [`TransferError`]: nothing happens.
+    /// A [`TransferError`] if the transfer cannot start. Nothing changes.
     pub fn transfer(&mut self, now: Time, to: NodeId) -> Result<(), TransferError> {
         let is_voter = self.log.membership().incoming.voters.contains(&to);
         let until = now + self.settings.election_max;
@@ -328,7 +335,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Hands over to the voter that holds most and has answered of late; resigns if there is none.
+    /// Transfers leadership to the best successor, or steps down if there is none.
     pub(super) fn hand_over(&mut self, now: Time) {
         let best = self.best_successor(now, |_| true);
         let handed = best.is_some_and(|to| self.transfer(now, to).is_ok());
@@ -337,8 +344,8 @@ impl Raft {
         }
     }
 
-    /// The voter to hand over to: of those that `may` and have answered of late, the one that holds
-    /// most.
+    /// The best target for a leadership transfer: the active voter with the highest match index
+    /// among those that `may` accepts.
     #[must_use]
     pub fn best_successor(&self, now: Time, may: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let me = self.settings.node;

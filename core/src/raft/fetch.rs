@@ -1,10 +1,10 @@
-//! Entries from below the window: they are read from the disk, for a member that lacks them or for
-//! the copy of this node.
+//! Asynchronous disk reads of entries that are no longer in memory, for a lagging follower or for
+//! the local copy.
 //!
-//! An answer comes late, and the log may have changed meanwhile. It counts only if the log has been
-//! neither cut off nor compacted since it was asked for, if whoever it was for still waits for just
-//! that, and as far as index and term of each entry are those that the log has there: these two name
-//! the content. For each reader one read is under way at most, whatever became of who asked.
+//! The log may change while a read is in flight. A result is therefore used only if the log was not
+//! truncated or compacted in the meantime, the reader still needs exactly those entries, and their
+//! indexes and terms match the log. Each reader has at most one read in flight, even across role
+//! changes.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,18 +16,18 @@ use super::{Body, Content, Entry, Index, NodeId, Office, Raft, Rests, Snapshot};
 use crate::marks::sometimes;
 use crate::time::Time;
 
-/// Append messages with entries from the disk to one member that may be unanswered.
+/// Maximum number of unacknowledged append messages per member when entries come from disk.
 const FETCHED_IN_FLIGHT_MAX: usize = 8;
 
-/// An entry that was durable cannot be read back.
+/// A durable entry cannot be read back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
-#[error("entry {index} cannot be read from the disk")]
+#[error("log entry {index} cannot be read from disk")]
 pub struct Unreadable {
-    /// Which.
+    /// The entry's index.
     pub index: Index,
 }
 
-/// For whom entries are read.
+/// The consumer of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Reader {
     Member(NodeId),
@@ -38,36 +38,36 @@ enum Reader {
 struct Asked {
     reader: Reader,
     from: Index,
-    /// [`Fetches::changes`] when it was asked.
+    /// The value of [`Fetches::changes`] when the read was issued.
     changes: u64,
 }
 
-/// Reads that are under way.
+/// The state of a log's disk reads.
 #[cfg_attr(feature = "model", derive(Clone))]
 #[derive(Default, Debug)]
 pub(super) struct Fetches {
     last: u64,
     under_way: BTreeMap<ReadId, Asked>,
     out: VecDeque<LogRead>,
-    /// How often the log was cut off, compacted or begun anew.
+    /// Incremented when the log is truncated, compacted or reset.
     changes: u64,
-    /// The last entry that could not be read: what is up to it cannot be sent.
+    /// The highest unreadable index. No entry up to it is sent from disk.
     lost: Option<Index>,
-    /// The last that could not be read back, and was known all the same.
+    /// The highest unreadable index whose entry was reconstructed.
     rebuilt: Option<Index>,
-    /// What could not be read and has not been told of.
+    /// An unreadable index that has not been reported yet.
     untold: Option<Index>,
-    /// What came for the copy.
+    /// The result of the local copy's read.
     for_copy: Option<Result<Vec<Entry>, Unreadable>>,
 }
 
 impl Fetches {
-    /// What is asked for from here on is of another log, as it were.
+    /// Invalidates the reads in flight.
     pub(super) fn log_changed(&mut self) {
         self.changes += 1;
     }
 
-    /// Whether the entry, which is not in memory, cannot be sent.
+    /// Whether an entry that is not in memory cannot be sent.
     pub(super) fn is_lost(&self, index: Index) -> bool {
         self.lost.is_some_and(|lost| index <= lost)
     }
@@ -86,13 +86,13 @@ impl Fetches {
 }
 
 impl Raft {
-    /// The next entries that are wanted from the disk; [`Raft::log_read`] is the answer.
+    /// The next disk read to perform. Pass its result to [`Raft::log_read`].
     pub fn next_read(&mut self) -> Option<LogRead> {
         self.fetches.out.pop_front()
     }
 
-    /// Entries were read from the disk: consecutive ones, the first that was asked for among them; or
-    /// one of them cannot be.
+    /// Completes a disk read with consecutive entries that start at the requested index, or with
+    /// the index of an unreadable entry.
     pub fn log_read(&mut self, now: Time, id: ReadId, result: Result<Vec<Entry>, Unreadable>) {
         let Some(asked) = self.fetches.under_way.remove(&id) else { return };
         let current = asked.changes == self.fetches.changes;
@@ -104,8 +104,9 @@ impl Raft {
         }
     }
 
-    /// Has entries from `from` on read for the copy of this node, unless some are on their way. They
-    /// come from [`Raft::take_fetched`], or never, if the log changes meanwhile: then ask again.
+    /// Requests the entries starting at `from` for the local copy, unless a read is in flight. They
+    /// arrive through [`Raft::take_fetched`]. If the log changes meanwhile, nothing arrives and the
+    /// caller must retry.
     pub fn fetch(&mut self, from: Index, bytes_max: usize) {
         let to = self.log.window_start().min(self.commit.next());
         if from < to && !self.fetches.reads_for(Reader::Copy) {
@@ -113,17 +114,17 @@ impl Raft {
         }
     }
 
-    /// What [`Raft::fetch`] asked for, once.
+    /// Takes the result of [`Raft::fetch`].
     pub fn take_fetched(&mut self) -> Option<Result<Vec<Entry>, Unreadable>> {
         self.fetches.for_copy.take()
     }
 
-    /// An entry that was durable and cannot be read back; each is told once.
+    /// Takes the index of a durable entry that was found to be unreadable. Each is reported once.
     pub fn take_unreadable(&mut self) -> Option<Index> {
         self.fetches.untold.take()
     }
 
-    /// Keeps of the entries in memory only as many as are to be.
+    /// Evicts entries from memory until the window is within its limits.
     pub(super) fn trim_window(&mut self) {
         if self.settings.content == Content::Apart {
             let window = self.settings.limits.window.shared_by(self.logs_here);
@@ -131,8 +132,9 @@ impl Raft {
         }
     }
 
-    /// What may be taken of an answer: the entries that the log has there. None at all says that the
-    /// store does not hold what was durable.
+    /// Keeps the prefix of a read result that matches the log. If that is empty, the store has lost
+    /// durable data, and the entry counts as unreadable. An unreadable entry is reconstructed if
+    /// possible.
     fn checked(
         &mut self,
         from: Index,
@@ -151,7 +153,7 @@ impl Raft {
             index: if asked.contains(&index) { index } else { from },
         });
         if let Err(Unreadable { index }) = result {
-            debug_assert!(index <= self.commit, "what is not committed is in memory");
+            debug_assert!(index <= self.commit, "uncommitted entries must be in memory");
             if let Some(entry) = self.log.rebuilt(index).filter(|_| index == from) {
                 sometimes!(EntryRebuilt);
                 if self.fetches.rebuilt.is_none_or(|known| known < index) {
@@ -169,7 +171,7 @@ impl Raft {
         result
     }
 
-    /// Asks for what is next to be sent to a member, if it is not under way.
+    /// Issues a disk read for the next entries to send to `member`, unless one is in flight.
     pub(super) fn read_for(&mut self, member: NodeId) {
         let reader = Reader::Member(member);
         let limits = self.settings.limits;
@@ -210,8 +212,8 @@ impl Raft {
         self.send_entries(now, member, false);
     }
 
-    /// Where a member must begin that lacks what this leader cannot send: behind its snapshot, or
-    /// behind an entry that cannot be read.
+    /// The snapshot for a member whose missing entries cannot be sent: the log's own snapshot, or a
+    /// later position that covers an unreadable entry.
     pub(super) fn snapshot_to_send(&self) -> Snapshot {
         let held = self.log.snapshot();
         let lost = self.fetches.lost.filter(|index| *index > held.index);

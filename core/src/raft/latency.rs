@@ -1,4 +1,4 @@
-//! How long a member takes to acknowledge entries, over the last minute.
+//! Tracks how long a follower takes to acknowledge entries, over about the last minute.
 
 use std::collections::VecDeque;
 
@@ -7,35 +7,34 @@ use serde::{Deserialize, Serialize};
 use super::types::Index;
 use crate::time::Time;
 
-/// What is measured is kept by slices of time of this length,
+/// Samples are aggregated in time slices of this length.
 const SLICE_NANOS: u64 = 15 * 1_000_000_000;
-/// and of so many of them, the present one included: the last 45 to 60 seconds.
+/// Number of slices kept, including the current one. Together they cover 45 to 60 seconds.
 const SLICES: usize = 4;
 
-/// How a member follows what a leader sends it.
+/// Replication statistics of one follower, as measured by its leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Latency {
-    /// Messages with entries that were acknowledged within the last minute: 45 to 60 seconds.
+    /// Number of append messages acknowledged in the last 45 to 60 seconds.
     pub acknowledged: u64,
-    /// From when they were sent until the leader heard that they are durable there, together, in
-    /// microseconds.
+    /// Sum of their latencies from send to durable acknowledgement, in microseconds.
     pub total_us: u64,
-    /// The longest of these, in microseconds.
+    /// The highest of those latencies, in microseconds.
     pub worst_us: u64,
-    /// For how long the oldest entry that is under way now has not been acknowledged, in microseconds.
+    /// Age of the oldest unacknowledged append, in microseconds.
     pub waiting_us: u64,
-    /// Entries of the leader's log that the member has not acknowledged.
+    /// Number of entries that the follower has not acknowledged.
     pub behind: u64,
 }
 
 impl Latency {
-    /// The mean, in microseconds, if anything was measured.
+    /// The mean latency in microseconds, if there are any samples.
     #[must_use]
     pub fn average_us(&self) -> Option<u64> {
         self.total_us.checked_div(self.acknowledged)
     }
 
-    /// Both together: of two logs with the same leader and the same member.
+    /// Combines the statistics of two logs that have the same leader and follower.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self {
@@ -48,17 +47,17 @@ impl Latency {
     }
 }
 
-/// What is measured of one member. A few words an append message in flight; the rest does not grow.
+/// Latency samples for one follower. Constant size, plus one record per append in flight.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Measured {
-    /// Append messages under way: the last entry of each, and when it was sent.
+    /// The last index and send time of each append in flight.
     under_way: VecDeque<(Index, Time)>,
     slices: [Slice; SLICES],
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Slice {
-    /// Which slice of time this is, counted from 1; 0: none.
+    /// The slice's number since time zero, counted from 1; 0 if unused.
     number: u64,
     count: u32,
     worst_us: u32,
@@ -66,21 +65,21 @@ struct Slice {
 }
 
 impl Measured {
-    /// Entries up to `last` have been sent. Beyond `max` under way nothing is noted.
+    /// Records an append that ends at `last`. Ignored if `max` appends are already tracked.
     pub(super) fn sent(&mut self, now: Time, last: Index, max: usize) {
         if self.under_way.len() < max {
             self.under_way.push_back((last, now));
         }
     }
 
-    /// All up to `matched` is durable there.
+    /// Records the latency of every append up to `matched`.
     pub(super) fn acknowledged(&mut self, now: Time, matched: Index) {
         while let Some((_, sent)) = self.under_way.pop_front_if(|(last, _)| *last <= matched) {
             self.note(now, now.0.saturating_sub(sent.0) / 1_000);
         }
     }
 
-    /// What is under way may be lost.
+    /// Discards the appends in flight, which may have been lost.
     pub(super) fn forget(&mut self) {
         self.under_way.clear();
     }
@@ -98,7 +97,7 @@ impl Measured {
         slice.worst_us = slice.worst_us.max(us);
     }
 
-    /// What was measured, for a member that lacks `behind` entries.
+    /// The current statistics, for a follower that is `behind` entries behind.
     pub(super) fn told(&self, now: Time, behind: u64) -> Latency {
         let present = number_of(now);
         let recent = |slice: &&Slice| slice.number > 0 && slice.number + SLICES as u64 > present;
@@ -131,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_takes_from_its_sending_to_the_answer_that_covers_it() {
+    fn latency_runs_from_send_to_covering_ack() {
         let mut measured = Measured::default();
         measured.sent(at(10), Index(3), 8);
         measured.sent(at(12), Index(5), 8);
@@ -145,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_older_than_a_minute_is_forgotten_and_the_worst_with_it() {
+    fn samples_expire_after_a_minute() {
         let mut measured = Measured::default();
         measured.sent(at(0), Index(1), 8);
         measured.acknowledged(at(900), Index(1));
@@ -159,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_is_kept_than_may_be_under_way_and_nothing_of_what_may_be_lost() {
+    fn tracked_appends_are_bounded_and_can_be_discarded() {
         let mut measured = Measured::default();
         (1..=100).for_each(|index| measured.sent(at(index), Index(index), 4));
         assert_eq!(measured.under_way.len(), 4);

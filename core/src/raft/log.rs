@@ -1,8 +1,8 @@
-//! The log of one replica: the snapshot it builds on, the terms and memberships of all that is behind
-//! it, and the last of the entries themselves.
+//! The in-memory view of a Raft log: its snapshot, the terms and memberships of all later entries,
+//! and a *window* of the most recent entries.
 //!
-//! What is below the *window* of entries lies on the disk only. Its terms are still known, for they
-//! come in runs: all that a log is ever asked for but payloads is answered from memory.
+//! Entries before the window exist only on disk. Their terms are kept run-length encoded, so that
+//! every query except for a payload is answered from memory.
 
 use std::collections::VecDeque;
 
@@ -10,29 +10,31 @@ use super::types::{Entry, Index, Membership, NodeId, Payload, Snapshot, Term, si
 use crate::faults::{self, Fault};
 use crate::storage::OnDisk;
 
-/// Entries after a snapshot. Knows nothing of terms of office, votes or disks.
+/// The entries after a snapshot. Independent of roles, votes and storage.
 #[cfg_attr(feature = "model", derive(Clone))]
 #[derive(Debug)]
 pub(super) struct Log {
     snapshot: Snapshot,
-    /// The first index of each run of entries of one term behind the snapshot, oldest first.
+    /// The first index of each run of entries with the same term, oldest first.
     runs: VecDeque<(Index, Term)>,
     last: Index,
-    /// The last entries, consecutive up to the last index.
+    /// The most recent entries, consecutive and ending at the last index.
     window: VecDeque<Entry>,
-    /// What those take, in bytes.
+    /// Size of the window's entries.
     window_bytes: usize,
-    /// Where each membership came into force, oldest first. The first is the snapshot's.
+    /// Memberships by the index at which they took effect, oldest first. The first is the
+    /// snapshot's.
     memberships: Vec<(Index, Membership)>,
-    /// Those that came into force before, as far as they are remembered, oldest first.
+    /// Compacted memberships, oldest first; at most [`PAST_MAX`].
     past: VecDeque<(Index, Membership)>,
 }
 
-/// Memberships before the snapshot's that are remembered.
+/// Number of compacted memberships to remember.
 const PAST_MAX: usize = 16;
 
 impl Log {
-    /// The log of which `on_disk` tells the entries behind `snapshot` that are not among `entries`.
+    /// Builds a log from its snapshot, the metadata of entries that stay on disk, and the remaining
+    /// entries.
     pub(super) fn new(snapshot: Snapshot, on_disk: OnDisk, entries: Vec<Entry>) -> Self {
         let mut memberships = vec![(snapshot.index, snapshot.membership.clone())];
         memberships.extend(on_disk.memberships);
@@ -40,7 +42,7 @@ impl Log {
         let last = match entries.first() {
             Some(first) if !runs.is_empty() => first.index.previous(),
             _ => {
-                assert!(runs.is_empty(), "the last entry comes with its payload");
+                assert!(runs.is_empty(), "the last entry must be in memory");
                 snapshot.index
             }
         };
@@ -65,12 +67,12 @@ impl Log {
         self.runs.back().map_or(self.snapshot.term, |(_, term)| *term)
     }
 
-    /// The first entry that is in memory; the one after the last if none is.
+    /// The first index in memory, or the last index plus one if the window is empty.
     pub(super) fn window_start(&self) -> Index {
         self.window.front().map_or(self.last.next(), |e| e.index)
     }
 
-    /// What the entries in memory take, in bytes.
+    /// Size of the entries in memory.
     pub(super) fn window_bytes(&self) -> usize {
         self.window_bytes
     }
@@ -85,7 +87,7 @@ impl Log {
         self.offset(index).and_then(|o| self.window.get(o))
     }
 
-    /// The term of the entry at `index`; `None` if it is not there, or no longer.
+    /// The term of the entry at `index`; `None` if it is compacted or beyond the end.
     pub(super) fn term_at(&self, index: Index) -> Option<Term> {
         if index <= self.snapshot.index || index > self.last {
             return (index == self.snapshot.index).then_some(self.snapshot.term);
@@ -94,8 +96,8 @@ impl Log {
         self.runs.get(behind.checked_sub(1)?).map(|(_, term)| *term)
     }
 
-    /// Entries from `from` on, at most `count_max` and `bytes_max` (one always fits); `None` if they
-    /// are not in memory.
+    /// Up to `count_max` entries starting at `from`, limited to `bytes_max` but at least one.
+    /// Returns `None` if they are not in memory.
     pub(super) fn slice(
         &self,
         from: Index,
@@ -118,33 +120,40 @@ impl Log {
         Some(taken)
     }
 
-    /// The membership in force: that of the last membership entry, committed or not.
+    /// The current membership: the latest in the log, whether or not it is committed.
     pub(super) fn membership(&self) -> &Membership {
-        &self.memberships.last().unwrap_or_else(|| unreachable!("the snapshot has one")).1
+        &self
+            .memberships
+            .last()
+            .unwrap_or_else(|| unreachable!("the snapshot always has a membership"))
+            .1
     }
 
-    /// The index of the entry that brought the membership in force.
+    /// The index of the current membership's entry.
     pub(super) fn membership_index(&self) -> Index {
         self.memberships.last().map_or(Index::ZERO, |(index, _)| *index)
     }
 
-    /// The membership in force at `index`, also if the log has let go of that. If it is not known any
-    /// more, for long ago or before a restart: the oldest that is.
+    /// The membership in effect at `index`, which may be compacted. Falls back to the oldest known
+    /// membership if that one has been forgotten.
     pub(super) fn membership_at(&self, index: Index) -> &Membership {
         let mut newest_first = self.memberships.iter().rev().chain(self.past.iter().rev());
         let held = newest_first.find(|(at, _)| *at <= index);
         let oldest = || self.past.front().or(self.memberships.first());
-        &held.or_else(oldest).unwrap_or_else(|| unreachable!("never empty")).1
+        &held
+            .or_else(oldest)
+            .unwrap_or_else(|| unreachable!("the snapshot always has a membership"))
+            .1
     }
 
-    /// Whether `node` has a part in any membership that is still known.
+    /// Whether `node` appears in any known membership.
     pub(super) fn remembers(&self, node: NodeId) -> bool {
         let mut known = self.memberships.iter().chain(&self.past);
         known.any(|(_, membership)| membership.contains(node))
     }
 
-    /// An entry that follows from what is known of the log without it: a membership, or the empty one
-    /// with which a leader begins its term.
+    /// Reconstructs an entry from metadata, if it is a membership entry or the empty entry that
+    /// opens a term.
     pub(super) fn rebuilt(&self, index: Index) -> Option<Entry> {
         let term = self.term_at(index).filter(|_| index > self.snapshot.index)?;
         let entry = |payload| Entry { index, term, payload };
@@ -155,8 +164,8 @@ impl Log {
         (before < term).then(|| entry(Payload::Empty))
     }
 
-    /// Whether `node` votes in the membership in force, or in one that is in force again if what is
-    /// above `commit` is truncated.
+    /// Whether `node` votes in the current membership, or in one that would take effect again if
+    /// uncommitted entries were truncated.
     pub(super) fn may_be_voter(&self, node: NodeId, commit: Index) -> bool {
         let newest_first = self.memberships.iter().rev();
         let committed = newest_first.clone().position(|(at, _)| *at <= commit);
@@ -164,11 +173,11 @@ impl Log {
         newest_first.take(count).any(|(_, membership)| membership.is_voter(node))
     }
 
-    /// Appends an entry that follows the last one; a membership in it is in force at once.
+    /// Appends the next entry. A membership takes effect immediately.
     pub(super) fn push(&mut self, entry: Entry) {
-        assert_eq!(entry.index, self.last.next(), "entries are consecutive");
+        assert_eq!(entry.index, self.last.next(), "entries must be consecutive");
         let last_term = self.last_term();
-        assert!(entry.term >= last_term, "terms in a log never fall");
+        assert!(entry.term >= last_term, "terms in a log must not decrease");
         if let Payload::Membership(membership) = &entry.payload {
             self.memberships.push((entry.index, membership.clone()));
         }
@@ -180,8 +189,8 @@ impl Log {
         self.window.push_back(entry);
     }
 
-    /// Lets go of the payloads of old entries until the window keeps within its bounds, but of none
-    /// above `safe`: those are not certainly on the disk, or may still be replaced there.
+    /// Evicts the oldest entries until the window is within its limits. Entries after `safe` stay,
+    /// because they may not be durable yet or may still be overwritten.
     pub(super) fn trim(&mut self, safe: Index, count_max: usize, bytes_max: usize) {
         while self.window.len() > count_max || self.window_bytes > bytes_max {
             let Some(entry) = self.window.front().filter(|e| e.index <= safe) else { break };
@@ -193,9 +202,9 @@ impl Log {
         }
     }
 
-    /// Drops the entries at and after `from`, and the memberships that came with them.
+    /// Removes the entries from `from` onwards, and reverts their memberships.
     pub(super) fn truncate(&mut self, from: Index) {
-        assert!(from > self.snapshot.index, "what a snapshot covers is committed");
+        assert!(from > self.snapshot.index, "cannot truncate entries covered by the snapshot");
         while let Some(entry) = self.window.back().filter(|e| e.index >= from) {
             self.window_bytes -= size_of_entry(entry);
             self.window.pop_back();
@@ -207,10 +216,10 @@ impl Log {
         if !faults::active(Fault::MembershipNotReverted) {
             self.memberships.retain(|(at, _)| *at < from);
         }
-        assert!(!self.memberships.is_empty(), "the snapshot's membership stays");
+        assert!(!self.memberships.is_empty(), "the snapshot's membership must survive truncation");
     }
 
-    /// Replaces the entries up to `index` by a snapshot of the state there.
+    /// Replaces the entries up to the snapshot's index with the snapshot.
     pub(super) fn compact(&mut self, snapshot: Snapshot) {
         assert!(snapshot.index > self.snapshot.index);
         while let Some(entry) = self.window.front().filter(|e| e.index <= snapshot.index) {
@@ -239,13 +248,14 @@ impl Log {
         self.snapshot = snapshot;
     }
 
-    /// Forgets every entry and begins behind `snapshot`.
+    /// Discards all entries and restarts the log at `snapshot`.
     pub(super) fn reset(&mut self, snapshot: Snapshot) {
         *self = Self::new(snapshot, OnDisk::default(), Vec::new());
     }
 
-    /// The highest index at or below `index` whose entry has a term of at most `term`; where two
-    /// logs may agree at the earliest (section 5.3 of the Raft paper, the optimisation).
+    /// The highest entry at or below `index` whose term is at most `term`: the latest point at
+    /// which two logs can still match (the backtracking optimization in section 5.3 of the Raft
+    /// paper).
     pub(super) fn agree_before(&self, index: Index, term: Term) -> (Index, Term) {
         let mut at = index.min(self.last);
         for (first, held) in self.runs.iter().rev() {
@@ -259,14 +269,14 @@ impl Log {
         (self.snapshot.index, self.snapshot.term)
     }
 
-    /// Hashes the log, for a model checker.
+    /// Hashes the log for the model checker.
     #[cfg(feature = "model")]
     pub(super) fn hash_state<H: std::hash::Hasher>(&self, hasher: &mut H) {
         use std::hash::Hash as _;
         (&self.snapshot, &self.window, &self.memberships, self.last).hash(hasher);
     }
 
-    /// Whether a log that ends with (`index`, `term`) is at least as complete as this one.
+    /// Whether a log that ends at (`index`, `term`) is at least as up to date as this one.
     pub(super) fn is_up_to_date(&self, index: Index, term: Term) -> bool {
         (term, index) >= (self.last_term(), self.last_index())
     }

@@ -1,26 +1,23 @@
-//! Raft, sans I/O: the one consensus algorithm, used for the configuration log and for shard logs.
+//! A sans-I/O implementation of Raft, used for the configuration log and for every shard log.
 //!
-//! After Ongaro and Ousterhout, *In Search of an Understandable Consensus Algorithm* (the extended
-//! version), and Ongaro's thesis: pre-vote (9.6), check-quorum (6.2), leader transfer (3.10),
-//! learners (4.2.1), joint consensus (4.3), read index (6.4). What differs is the [`Quorum`]: a
-//! majority, or exactly half with the tie-breaker. With it, changing one voter at a time is unsafe,
-//! so that every change of voters or tie-breaker is joint.
+//! It follows Ongaro and Ousterhout, *In Search of an Understandable Consensus Algorithm* (extended
+//! version), with these features from Ongaro's thesis: pre-vote (9.6), check-quorum (6.2),
+//! leadership transfer (3.10), learners (4.2.1), joint consensus (4.3) and read index (6.4).
 //!
-//! The owner of a [`Raft`] drives it:
+//! The main difference is the [`Quorum`]: a majority, or exactly half of the voters if they include
+//! the *tie-breaker*. This makes single-server changes unsafe, so every change of the voters or the
+//! tie-breaker uses joint consensus.
+//!
+//! The caller drives a [`Raft`] as follows:
 //!
 //! ```text
-//! receive / tick / propose / change / link_lost / persisted     something happened
-//! flush(now)                                                    once after it
-//! take_batch -> write it, then persisted(ticket)                what must become durable
-//! next_message                                                  what may leave
-//! next_read -> read it from the store, then log_read(answer)    entries that are not in memory
-//! take_restored, take_committed                                 what the state machine is to do
+//! receive, tick, propose, change, link_lost, persisted    feed inputs
+//! flush(now)                                              once after a group of inputs
+//! take_batch, then persisted(ticket)                      write to disk
+//! next_message                                            send to peers
+//! next_read, then log_read(result)                        read old entries from disk
+//! take_restored, take_committed                           apply to the state machine
 //! ```
-//!
-//! Files: `quorum` what is enough · `log` entries and memberships · `progress` a leader's view of one member,
-//! `latency` how long it takes · `promise` what it must hold · `outbox` nothing leaves before it is durable ·
-//! `election` votes · `replication` entries and commit · `fetch` entries from below the window · `change`
-//! memberships · `read` read index. `model` (a feature) is for a model checker: copies, a hash, time as an event.
 
 mod change;
 mod election;
@@ -72,36 +69,36 @@ use crate::ids::{Generation, LogId};
 use crate::storage::{HardState, RecoveredLog, StorageOp, Window};
 use crate::time::Time;
 
-/// The longest `Data` of one entry, in bytes.
+/// Maximum size of an entry's data, in bytes.
 pub const ENTRY_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Entries of one append message, together, in bytes (a single longer entry goes alone).
+/// Maximum size of the entries in one append message. A larger entry is sent alone.
 const APPEND_BYTES_MAX: usize = 1024 * 1024;
-/// Entries of one append message.
+/// Maximum number of entries in one append message.
 const APPEND_COUNT_MAX: usize = 1024;
-/// Entries that a leader takes beyond what is committed.
+/// Maximum number of uncommitted entries on a leader.
 const UNCOMMITTED_MAX: u64 = 16 * 1024;
-/// Batches on their way to a leader's disk beyond which it takes no further entry. What a follower
-/// is owed is bounded by its leader's window.
+/// A leader rejects proposals while this many batches are being persisted. On a follower, the
+/// backlog is bounded by the leader's send window.
 const BATCHES_MAX: usize = 256;
-/// How long a leader of a log whose content is apart keeps a new commit index to itself, for the next
-/// entry to take it along. Followers only apply by it, and an acknowledgement rests on none of them; a
-/// message of its own for every entry, and its answer, cost them and the leader as much as the entry.
+/// How long a shard's leader delays announcing a new commit index, so that the next entry can carry
+/// it. Client responses do not wait for followers to apply, and a separate round trip per commit
+/// would cost as much as replicating the entry.
 const COMMIT_TOLD_WITHIN: Duration = Duration::from_millis(2);
-/// Append messages to one member that may be unanswered.
+/// Maximum number of unacknowledged append messages per member.
 const IN_FLIGHT_MAX: usize = 64;
 
-/// How much a replica sends and keeps at a time.
+/// Limits on replication and memory use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// Entries of one append message; at least 1.
+    /// Maximum number of entries in one append message; at least 1.
     pub append_count_max: usize,
-    /// Bytes of the entries of one append message; a single longer entry goes alone.
+    /// Maximum size of the entries in one append message. A larger entry is sent alone.
     pub append_bytes_max: usize,
-    /// Append messages to one member that may be unanswered; at least 1.
+    /// Maximum number of unacknowledged append messages per member; at least 1.
     pub in_flight_max: usize,
-    /// Applied entries behind the last snapshot before the owner makes a new one.
+    /// Number of entries applied since the last snapshot at which the caller takes a new one.
     pub entries_before_snapshot: u64,
-    /// Entries that stay in memory, of a log whose content is apart. Of any other log all do.
+    /// How many entries stay in memory with [`Content::Apart`]. Otherwise all do.
     pub window: Window,
 }
 
@@ -117,72 +114,73 @@ impl Default for Limits {
     }
 }
 
-/// Where the state is that the entries of a log make.
+/// Where the state machine's data is stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Content {
-    /// Whole in every snapshot of the log: whoever is sent one has it.
+    /// Each snapshot contains the whole state. Used for the configuration log.
     InSnapshots,
-    /// Kept apart, in a copy of its own. A snapshot only says where the log begins; whoever lacks
-    /// what is before that gets a copy first, and acknowledges nothing until it has one.
+    /// The state is stored outside the log, in a shard's copy. A snapshot only marks where the log
+    /// starts. A follower that lacks earlier entries acknowledges nothing until it has received a
+    /// copy.
     Apart,
 }
 
-/// What a replica is told once.
+/// The fixed settings of a [`Raft`] instance.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Who it is.
+    /// This node's ID.
     pub node: NodeId,
-    /// Which log.
+    /// The log's ID.
     pub log: LogId,
-    /// Where its state is.
+    /// Where the state machine's data is stored.
     pub content: Content,
-    /// Between two heartbeats.
+    /// Heartbeat interval.
     pub heartbeat: Duration,
-    /// The shortest time without a leader before an election; also the leader's lease.
+    /// Minimum election timeout. Also the length of the leader's lease.
     pub election_min: Duration,
-    /// The longest.
+    /// Maximum election timeout.
     pub election_max: Duration,
-    /// How much at a time.
+    /// Replication and memory limits.
     pub limits: Limits,
 }
 
-/// What a replica does at the moment.
+/// A node's Raft role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
-    /// Follows.
+    /// Replicates the leader's log.
     Follower,
-    /// Asks whether an election could be won.
+    /// Collects pre-votes, without having increased its term.
     PreCandidate,
-    /// Asks for votes.
+    /// Collects votes.
     Candidate,
-    /// Leads.
+    /// Accepts proposals and replicates them.
     Leader,
 }
 
-/// Why a proposal was not taken.
+/// Why a proposal was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum ProposeError {
-    /// Ask the leader.
+    /// This node is not the leader.
     #[error("not the leader")]
     NotLeader,
-    /// The leader hands over; ask the next one.
+    /// A leadership transfer is in progress. Retry on the new leader.
     #[error("the leader is handing over")]
     Transferring,
-    /// Too many entries wait to be committed: the quorum, or the own disk, does not keep up.
+    /// Too many entries are uncommitted, because the quorum or the local disk is too slow.
     #[error("too many entries are waiting to be committed")]
     Busy,
-    /// Longer than [`ENTRY_BYTES_MAX`].
+    /// The data exceeds [`ENTRY_BYTES_MAX`].
     #[error("the entry is too large")]
     TooLarge,
 }
 
-/// Why leadership is not handed over.
+/// Why a leadership transfer was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum TransferError {
-    /// Ask the leader.
+    /// This node is not the leader.
     #[error("not the leader")]
     NotLeader,
-    /// The target is not a voter of the membership to come (it was removed, or is a learner).
+    /// The target is this node, or is not a voter in the incoming voter set.
     #[error("the target is not a voter")]
     NotVoter,
 }
@@ -191,7 +189,8 @@ pub enum TransferError {
 #[derive(Debug)]
 enum Office {
     Follower,
-    /// `votes` are those of the present term, if it has stood in that: one that comes late still counts.
+    /// `votes` holds the real votes from a campaign in the current term, so that late ones still
+    /// count.
     PreCandidate {
         granted: BTreeSet<NodeId>,
         refused: BTreeSet<NodeId>,
@@ -208,20 +207,20 @@ enum Office {
 #[derive(Debug)]
 struct Leading {
     progress: BTreeMap<NodeId, Progress>,
-    /// Up to where those hold the log that are out of it, but in a membership that it remembers: that may
-    /// govern an entry which still waits for their copies.
+    /// Match indexes of removed members that appear in a remembered membership. That membership may
+    /// govern an entry that still waits for its write quorum.
     departed: BTreeMap<NodeId, Index>,
-    /// The leader's own log is durable up to here.
+    /// The leader's own durable index.
     durable: Index,
-    /// The entry that opened the term.
+    /// The index of the leader's first entry in this term.
     first: Index,
-    /// The last heartbeat round sent.
+    /// The latest heartbeat round sent.
     round: u64,
     reads: Reads,
     transfer: Option<Transfer>,
-    /// New entries or a new commit index are to be sent at the next flush.
+    /// Whether the next flush has new entries or a new commit index to send.
     unsent: bool,
-    /// When a new commit index is sent, unless entries take it along before.
+    /// When to announce the commit index, unless new entries carry it first.
     tell_commit: Option<Time>,
     check_quorum: Time,
     heartbeat: Time,
@@ -234,7 +233,7 @@ struct Transfer {
     sent: bool,
 }
 
-/// One replica of one log.
+/// One node's Raft state machine for one log.
 #[cfg_attr(feature = "model", derive(Clone))]
 #[derive(Debug)]
 pub struct Raft {
@@ -244,22 +243,22 @@ pub struct Raft {
     term: Term,
     vote: Option<NodeId>,
     commit: Index,
-    /// The commit index that was last put into a batch.
+    /// The commit index most recently queued for persistence.
     commit_written: Index,
     applied: Index,
     restored: Option<Snapshot>,
-    /// Where the leader's log begins, if that is behind the end of this one and the content is apart.
+    /// The leader's snapshot index, if this node needs an external copy at that index to continue.
     wanted: Option<Index>,
-    /// The log is durable up to here.
+    /// The durable index of the local log.
     stored: Index,
     fetches: fetch::Fetches,
-    /// What was ever appended, what was there at the start included, in bytes.
+    /// Total size of all appended entries, including those recovered at startup.
     appended_bytes: u64,
     office: Office,
-    /// What members had promised when the last office ended, or they did.
+    /// Members' watermarks, saved when this node last stepped down or the member restarted.
     promises: BTreeMap<NodeId, Promise>,
     leader: Option<NodeId>,
-    /// When the leader was last heard: its lease.
+    /// When the leader was last heard from, which starts its lease.
     leader_heard: Option<Time>,
     election: Time,
     abstains: bool,
@@ -267,15 +266,17 @@ pub struct Raft {
     outbox: Outbox,
     #[cfg(quorate_faults)]
     document_tie_breaker: Option<NodeId>,
-    /// Logs that share the memory for their entries.
+    /// The number of logs on this node that share the memory budget for entries.
     logs_here: usize,
-    /// The first committed entry in whose place a leader had another one.
+    /// The first committed index at which a leader sent a conflicting entry.
     contradicted: Option<Index>,
 }
 
 impl Raft {
-    /// A replica on what its disk holds. A damaged log abstains: it neither votes nor acknowledges
-    /// nor campaigns, for it may have promised what it can no longer read.
+    /// Restores a node from its recovered log.
+    ///
+    /// A node with a corrupt log *abstains*: it does not vote, acknowledge or campaign, because it
+    /// may have acknowledged entries that it can no longer read.
     #[must_use]
     pub fn new(settings: Settings, recovered: RecoveredLog, rng: ChaCha8Rng, now: Time) -> Self {
         let RecoveredLog { hard_state, snapshot, on_disk, entries, copy: _, damaged } = recovered;
@@ -285,8 +286,8 @@ impl Raft {
         let appended_bytes = on_disk.bytes + in_memory as u64;
         let log = Log::new(snapshot, on_disk, entries);
         let stored = log.last_index();
-        // The hard state may be older than the log: a commit index is a lower bound, and a term is
-        // at least that of the last entry.
+        // The hard state may be older than the log: its commit index is a lower bound, and the term
+        // is at least that of the last entry.
         let commit = hard_state.commit.max(applied).min(log.last_index());
         let term = hard_state.term.max(log.last_term());
         let vote = hard_state.vote.filter(|_| term == hard_state.term);
@@ -320,15 +321,15 @@ impl Raft {
         raft.reset_election(now);
         let voters = raft.log.membership().voters();
         if !raft.abstains && voters == BTreeSet::from([raft.settings.node]) {
-            // Nobody else to wait for. (A tie-breaker of two could lead by itself, but the other
-            // may lead at the moment.)
+            // A sole voter can campaign immediately. The tie-breaker of two voters could also win
+            // alone, but must wait, because the other node may be the leader.
             raft.election = now;
         }
         raft
     }
 
-    /// The disk content of a log that `founder` alone founds with `entries` after a membership of
-    /// itself: to be written and synced before anybody is told of it.
+    /// The initial hard state and entries of a new log: a membership with `founder` as sole voter,
+    /// followed by `data`. They must be durable before the log is announced to any peer.
     #[must_use]
     pub fn founding(
         founder: NodeId,
@@ -344,13 +345,15 @@ impl Raft {
         (HardState { term, vote: Some(founder), commit: Index(2) }, entries)
     }
 
-    /// A message of a peer's, over an authenticated link. Whoever has nothing of the log yet answers no
-    /// request for a vote: it does not know whether it has one, nor what it may have promised.
+    /// Handles a message from an authenticated peer.
+    ///
+    /// A node with an empty log ignores vote requests: it does not know whether it is a voter, or
+    /// what it may have acknowledged before.
     pub fn receive(&mut self, now: Time, from: NodeId, message: Message) {
         if self.abstains {
             let leads = matches!(message.body, Body::Heartbeat { .. } | Body::Append { .. });
             if leads && message.term >= self.term {
-                // Who leads which term is all that it keeps, and in memory only.
+                // Track only the term and the leader, and only in memory.
                 self.term = message.term;
                 self.leader = Some(from);
                 self.leader_heard = Some(now);
@@ -366,8 +369,8 @@ impl Raft {
         }
         if message.term < self.term {
             if let Body::PreVoteReply { next, granted } = message.body {
-                // Whoever would vote in the next term says so from its own, which may be lower: it
-                // may not campaign by itself, and then nothing else would bring it further.
+                // A pre-vote is granted from the voter's own term, which may be lower. It must
+                // count: that voter may never campaign, so nothing else would raise its term.
                 self.on_pre_vote_reply(now, from, next, granted);
             } else {
                 self.answer_lower_term(from, &message);
@@ -406,7 +409,7 @@ impl Raft {
         }
     }
 
-    /// Time has passed.
+    /// Runs the timers that are due.
     pub fn tick(&mut self, now: Time) {
         match &self.office {
             Office::Leader(_) => self.tick_leader(now),
@@ -419,7 +422,7 @@ impl Raft {
         }
     }
 
-    /// When [`Raft::tick`] has something to do.
+    /// When [`Raft::tick`] is next due.
     #[must_use]
     pub fn next_timeout(&self) -> Time {
         match &self.office {
@@ -431,7 +434,7 @@ impl Raft {
         }
     }
 
-    /// The batch that `ticket` names is durable.
+    /// Reports that the batch identified by `ticket` is durable.
     pub fn persisted(&mut self, now: Time, ticket: Ticket) {
         let last = self.outbox.complete(ticket);
         self.stored = self.stored.max(last);
@@ -442,16 +445,16 @@ impl Raft {
             leading.durable = leading.durable.max(last);
             self.advance_commit(now);
         } else if matches!(self.office, Office::Candidate { .. }) {
-            // The batch held this term's vote for itself: only now does it count.
+            // The batch contained the candidate's own vote, which counts only once it is durable.
             self.count_vote(now, self.settings.node, true);
         }
     }
 
-    /// Appends `data` if this replica leads. It is committed when [`Raft::take_committed`] returns
-    /// it, and lost if another entry is committed at its index.
+    /// Appends `data` on the leader, and returns the entry's index and term. The entry is committed
+    /// when [`Raft::take_committed`] returns it, and lost if another entry commits at its index.
     ///
     /// # Errors
-    /// [`ProposeError`]: nothing was appended.
+    /// A [`ProposeError`] if the proposal is rejected. Nothing is appended.
     pub fn propose(&mut self, data: Bytes) -> Result<(Index, Term), ProposeError> {
         if data.len() > ENTRY_BYTES_MAX {
             return Err(ProposeError::TooLarge);
@@ -470,7 +473,7 @@ impl Raft {
         }
     }
 
-    /// Sends what has come together. Call once after everything that happened at one time.
+    /// Sends accumulated entries. Call once after each group of inputs.
     pub fn flush(&mut self, now: Time) {
         self.trim_window();
         let Office::Leader(leading) = &mut self.office else { return };
@@ -484,7 +487,7 @@ impl Raft {
         }
     }
 
-    /// The next batch that must become durable, if any. Batches become durable in order.
+    /// The next batch of storage operations to persist. Batches must complete in order.
     pub fn take_batch(&mut self, now: Time) -> Option<(Ticket, Vec<StorageOp>)> {
         if self.outbox.has_ops() && self.commit > self.commit_written {
             self.write_hard_state(false);
@@ -492,51 +495,58 @@ impl Raft {
         self.outbox.take_batch(now, self.term, self.log.last_index())
     }
 
-    /// Writes how far this log is committed, though there is nothing else to write: somebody waits
-    /// until a restart is sure to know.
+    /// Persists the commit index even if there is nothing else to write, for callers that need it
+    /// to survive a restart.
     pub fn write_commit(&mut self) {
         if self.commit > self.commit_written {
             self.write_hard_state(false);
         }
     }
 
-    /// The next message that may leave.
+    /// The next message that is ready to send.
     pub fn next_message(&mut self) -> Option<(NodeId, Message)> {
         self.outbox.next_message()
     }
 
-    /// A snapshot that the state machine must be replaced with before it applies more.
+    /// A snapshot to restore the state machine from, before it applies further entries.
     pub fn take_restored(&mut self) -> Option<Snapshot> {
         self.restored.take()
     }
 
-    /// The content that this log needs a copy of, at least up to this index, before it can go on: the
-    /// leader's log begins behind the end of this one.
+    /// The lowest acceptable snapshot index, if the leader has compacted entries that this node
+    /// lacks and a snapshot transfer is required.
     #[must_use]
     pub fn wanted(&self) -> Option<Index> {
         self.wanted.filter(|index| *index > self.commit)
     }
 
-    /// A copy with the content at `base`, which is committed, lies whole and durable in `generation`:
-    /// it is the live one from here on. The log goes on behind it, with what it holds there if it
-    /// agrees with it. One record says both, and until it is durable nothing is said to anybody.
+    /// Makes `generation` the live copy. It must be complete and durable, with the content at the
+    /// committed position `base`.
+    ///
+    /// Entries after `base` are kept if the log matches it; otherwise the log is reset. The leader
+    /// gets no acknowledgement until these changes are durable.
     ///
     /// # Panics
-    /// If the log begins behind `base`: entries between the two would be lacking.
+    /// If the log is compacted beyond `base`, which would leave a gap.
     pub fn install_copy(&mut self, generation: Generation, base: Snapshot) {
-        assert!(base.index >= self.log.snapshot().index, "the log begins behind the copy");
+        assert!(
+            base.index >= self.log.snapshot().index,
+            "the log is compacted beyond the copy's position"
+        );
         if base.term > self.term {
-            // The copy comes from one that was further. No log ends in a term that is yet to come.
+            // The donor was in a later term, and a log must never end in a term above the current
+            // one.
             self.enter(base.term);
         }
-        // First the copy: should only that survive, the log is compared with it when it comes. A log
-        // that begins behind what its copy holds could not go on.
+        // Record the copy first. If only that survives a crash, the log is reconciled with it on
+        // startup, whereas a log that starts after its copy's position could not be applied.
         self.record_copy(generation);
         let index = base.index;
         if self.log.term_at(index) == Some(base.term) {
             self.commit_to(index);
         } else {
-            // Its own log was not what is committed: whoever led with it does so no more.
+            // The local log differs from the committed history, so this node must not keep leading
+            // with it.
             self.leave_office();
             self.leader = self.leader.filter(|leader| *leader != self.settings.node);
             self.begin_behind(base);
@@ -546,22 +556,22 @@ impl Raft {
         }
     }
 
-    /// The content of the entry at `index` of `term` is in the own copy, which nothing enters before it
-    /// is committed. If the log holds that entry, its commit is known from here on: after a restart of
-    /// all, or of a majority, nobody else might be able to tell.
+    /// Marks an entry as committed because the local copy has applied it, provided that the log
+    /// contains it. After a majority restarts, no other node may know that it was committed.
     pub fn learn_committed(&mut self, index: Index, term: Term) {
         if index > self.commit && self.log.term_at(index) == Some(term) {
             self.commit_to(index);
         }
     }
 
-    /// The copy in `generation` is whole and durable: only that is opened from here on.
+    /// Records `generation`, which must be complete and durable, as the only copy to open from now
+    /// on.
     pub fn record_copy(&mut self, generation: Generation) {
         let log = self.settings.log;
         self.outbox.write_log(StorageOp::Copy { log, generation });
     }
 
-    /// The next committed entry for the state machine, each once, in order.
+    /// Takes the next committed entry to apply. Each is returned once, in order.
     pub fn take_committed(&mut self) -> Option<Entry> {
         if self.applied >= self.commit {
             return None;
@@ -569,24 +579,24 @@ impl Raft {
         let next = self.applied.next();
         let entry = self.log.entry(next).cloned();
         self.applied = next;
-        Some(entry.unwrap_or_else(|| unreachable!("what is committed is in the log")))
+        Some(entry.unwrap_or_else(|| unreachable!("committed entries must be in memory")))
     }
 
-    /// Passes over what is committed: whoever applies it takes it from [`Raft::entry`], or from the
-    /// store if it is not in memory. The first and the last of it, if there is any.
+    /// Marks all committed entries as applied without returning them, and returns their first and
+    /// last index. The caller reads them through [`Raft::entry`] or from the store.
     pub fn pass_committed(&mut self) -> Option<(Index, Index)> {
         let next = (self.applied < self.commit).then(|| (self.applied.next(), self.commit));
         self.applied = self.applied.max(self.commit);
         next
     }
 
-    /// Replaces the entries up to the applied index by a snapshot with the state `data` there.
+    /// Compacts the log up to the applied index. `data` is the state machine's state at that index.
     pub fn compact(&mut self, data: Bytes) {
         self.compact_behind(self.applied, data);
     }
 
-    /// Lets go of the entries up to `index`, as far as they are applied. The content is apart: its copy
-    /// must hold all of them, durably.
+    /// Compacts a log with external data up to `index`, or the applied index if that is lower. The
+    /// copy must contain those entries durably.
     pub fn compact_to(&mut self, index: Index) {
         debug_assert_eq!(self.settings.content, Content::Apart);
         self.compact_behind(index.min(self.applied), Bytes::new());
@@ -605,8 +615,11 @@ impl Raft {
         self.outbox.write_log(StorageOp::Snapshot { log, snapshot, reset: false });
     }
 
-    /// No link to `peer` is left: whatever was under way is lost, and a leader that was just cut
-    /// off is not waited for. A lone lost link removes nobody: the others hold their lease.
+    /// Reports that the last link to `peer` has closed, so messages in flight are lost.
+    ///
+    /// If `peer` was the leader, this node campaigns soon instead of waiting for the election
+    /// timeout. One broken link cannot depose the leader, because the other voters still honour its
+    /// lease.
     pub fn link_lost(&mut self, now: Time, peer: NodeId) {
         if let Office::Leader(leading) = &mut self.office {
             if let Some(progress) = leading.progress.get_mut(&peer) {
@@ -620,7 +633,7 @@ impl Raft {
         }
     }
 
-    /// A link to `peer` is open: what it lacks can be sent.
+    /// Reports that a link to `peer` has opened. A leader resumes replication to it.
     pub fn link_open(&mut self, now: Time, peer: NodeId) {
         let Office::Leader(leading) = &mut self.office else { return };
         if let Some(progress) = leading.progress.get_mut(&peer) {
@@ -629,8 +642,9 @@ impl Raft {
         }
     }
 
-    /// The process was paused: what it believes of others' silence is void. A leader goes on as if
-    /// all had just answered; if it has a successor by now, the first answer will tell.
+    /// Reports that this process was paused, so that missed messages say nothing about its peers. A
+    /// leader treats all members as active; if it was replaced meanwhile, the first response
+    /// reveals that.
     pub fn paused(&mut self, now: Time) {
         self.reset_election(now);
         if let Office::Leader(leading) = &mut self.office {
@@ -641,7 +655,7 @@ impl Raft {
         }
     }
 
-    /// Whose replica it is.
+    /// This node's ID.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.settings.node
@@ -653,13 +667,13 @@ impl Raft {
         self.term
     }
 
-    /// Whom it voted for in this term.
+    /// The node voted for in the current term.
     #[must_use]
     pub fn vote(&self) -> Option<NodeId> {
         self.vote
     }
 
-    /// What it does.
+    /// The current role.
     #[must_use]
     pub fn role(&self) -> Role {
         match self.office {
@@ -670,26 +684,26 @@ impl Raft {
         }
     }
 
-    /// Whether it leads.
+    /// Whether this node is the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         matches!(self.office, Office::Leader(_))
     }
 
-    /// Whether it leads and has committed an entry of its own term: only then does it know all that
-    /// is committed.
+    /// Whether this node leads and has committed an entry in its term. Only then is its commit
+    /// index known to be current.
     #[must_use]
     pub fn is_settled_leader(&self) -> bool {
         matches!(&self.office, Office::Leader(leading) if self.commit >= leading.first)
     }
 
-    /// Whether it hands over at the moment.
+    /// Whether a leadership transfer is in progress.
     #[must_use]
     pub fn is_transferring(&self) -> bool {
         matches!(&self.office, Office::Leader(leading) if leading.transfer.is_some())
     }
 
-    /// Whom it takes for the leader of its term.
+    /// The leader of the current term, if known.
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         self.leader
@@ -713,64 +727,65 @@ impl Raft {
         self.log.last_index()
     }
 
-    /// The membership in force: that of the last membership entry, committed or not.
+    /// The current membership: the latest in the log, whether or not it is committed.
     #[must_use]
     pub fn membership(&self) -> &Membership {
         self.log.membership()
     }
 
-    /// Whether it votes by a membership that may be in force: the last one committed, or a later one.
+    /// Whether this node is a voter in the last committed membership or any later one.
     #[must_use]
     pub fn may_vote(&self) -> bool {
         self.log.may_be_voter(self.settings.node, self.commit)
     }
 
-    /// The index of the entry that brought the membership in force.
+    /// The index of the current membership's entry.
     #[must_use]
     pub fn membership_index(&self) -> Index {
         self.log.membership_index()
     }
 
-    /// The membership that governs the entry at `index`, also if the log has let go of that. If it is not
-    /// known any more, for long ago or before a restart: the first that is.
+    /// The membership in effect at `index`, which may be compacted. Falls back to the oldest known
+    /// membership if that one has been forgotten.
     #[must_use]
     pub fn membership_at(&self, index: Index) -> &Membership {
         self.log.membership_at(index)
     }
 
-    /// The term of the entry at `index`, in memory or not, or of the one that the log begins behind.
+    /// The term at `index`, for any entry in the log and for the snapshot's index.
     #[must_use]
     pub fn term_at(&self, index: Index) -> Option<Term> {
         self.log.term_at(index)
     }
 
-    /// A committed entry in whose place a leader has sent another one: whoever elected it has forgotten what was
-    /// committed, as disks do that are put back. Nothing was changed here, and nothing is to be.
+    /// The first committed index at which a leader sent a conflicting entry. This means that its
+    /// voters lost committed entries, for example because they were restored from backups. The
+    /// local log is never overwritten in that case.
     #[must_use]
     pub fn contradicted(&self) -> Option<Index> {
         self.contradicted
     }
 
-    /// What was ever appended to the log, what it held at the start included, in bytes, roughly.
+    /// Approximate total size of all appended entries, including those recovered at startup.
     #[must_use]
     pub fn appended_bytes(&self) -> u64 {
         self.appended_bytes
     }
 
-    /// The node holds so many logs of this kind, which share the memory for their entries.
+    /// Sets the number of logs on this node that share the memory budget for entries.
     pub fn set_logs_here(&mut self, logs: usize) {
         if logs != std::mem::replace(&mut self.logs_here, logs) {
             self.trim_window();
         }
     }
 
-    /// What the entries in memory take, in bytes.
+    /// Size of the entries in memory, in bytes.
     #[must_use]
     pub fn window_bytes(&self) -> usize {
         self.log.window_bytes()
     }
 
-    /// As a leader: how far those that have answered of late hold the log, itself apart.
+    /// On the leader, the match indexes of the other active members.
     pub fn reached(&self, now: Time) -> impl Iterator<Item = Index> + '_ {
         let progress = match &self.office {
             Office::Leader(leading) => Some(&leading.progress),
@@ -781,31 +796,31 @@ impl Raft {
         members.filter(move |(node, _)| active(**node)).map(|(_, progress)| progress.matched)
     }
 
-    /// The entry at `index`, if it is still kept, and in memory.
+    /// The entry at `index`, if it is in memory.
     #[must_use]
     pub fn entry(&self, index: Index) -> Option<&Entry> {
         self.log.entry(index)
     }
 
-    /// The state that the entries build on.
+    /// The snapshot at which the log starts.
     #[must_use]
     pub fn snapshot(&self) -> &Snapshot {
         self.log.snapshot()
     }
 
-    /// Whether part of the log is unreadable.
+    /// Whether this node abstains because its log is corrupt.
     #[must_use]
     pub fn abstains(&self) -> bool {
         self.abstains
     }
 
-    /// How many elections (pre-votes) it has started.
+    /// The number of pre-vote rounds that this node has started.
     #[must_use]
     pub fn campaigns(&self) -> u64 {
         self.campaigns
     }
 
-    /// As a leader: up to where `member` is known to hold the log.
+    /// On the leader, the match index of `member`.
     #[must_use]
     pub fn matched(&self, member: NodeId) -> Option<Index> {
         match &self.office {
@@ -814,7 +829,7 @@ impl Raft {
         }
     }
 
-    /// As a leader: how each other member follows.
+    /// On the leader, the replication statistics of each other member.
     pub fn followers(&self, now: Time) -> impl Iterator<Item = (NodeId, Latency)> + '_ {
         let leading = match &self.office {
             Office::Leader(leading) => Some(leading),
@@ -828,8 +843,8 @@ impl Raft {
         })
     }
 
-    /// As a leader: up to where `member` is known to hold the log durably, itself included, and whoever
-    /// was one; else 0.
+    /// On the leader, the durable index of `member`, which may be the leader itself or a removed
+    /// member. Zero if unknown or on other nodes.
     #[must_use]
     pub fn durable_at(&self, member: NodeId) -> Index {
         match &self.office {
@@ -842,7 +857,8 @@ impl Raft {
         }
     }
 
-    /// As a leader: whether `member` has answered of late. True for itself.
+    /// On the leader, whether `member` has responded within an election timeout. True for the
+    /// leader itself.
     #[must_use]
     pub fn is_active(&self, now: Time, member: NodeId) -> bool {
         let answered = match &self.office {
@@ -852,7 +868,8 @@ impl Raft {
         self.counts_as_active(now, member) && (answered || member == self.settings.node)
     }
 
-    /// Check-quorum's view: whoever has just been met, or was absolved, has the benefit of doubt.
+    /// Like [`Raft::is_active`], but for check-quorum: a member counts as active for a while after
+    /// an election or a pause, even without a response.
     fn counts_as_active(&self, now: Time, member: NodeId) -> bool {
         let Office::Leader(leading) = &self.office else { return false };
         member == self.settings.node
@@ -862,8 +879,9 @@ impl Raft {
                 .is_some_and(|p| now.since(p.active) <= self.settings.election_max)
     }
 
-    /// As a leader: whether `member` has answered of late and holds all that is committed, or was no
-    /// longer than an election time-out ago. It can take part, though writes may go on without a pause.
+    /// On the leader, whether `member` is active and had all committed entries at some point within
+    /// the last election timeout. Unlike [`Raft::holds_all`], this can hold under continuous
+    /// writes.
     #[must_use]
     pub fn is_caught_up(&self, now: Time, member: NodeId) -> bool {
         let Office::Leader(leading) = &self.office else { return false };
@@ -872,7 +890,7 @@ impl Raft {
         self.holds_all(now, member) || lately && self.is_active(now, member)
     }
 
-    /// As a leader: whether `member` has answered of late and holds all that is committed at this moment.
+    /// On the leader, whether `member` is active and has every entry that is committed now.
     #[must_use]
     pub fn holds_all(&self, now: Time, member: NodeId) -> bool {
         self.is_active(now, member)
@@ -880,7 +898,8 @@ impl Raft {
                 || self.matched(member).is_some_and(|matched| matched >= self.commit))
     }
 
-    /// The tie-breaker that the configuration document would suggest, for the deliberate fault.
+    /// Sets the tie-breaker that the cluster configuration suggests. Used only by a deliberate
+    /// fault.
     #[cfg(quorate_faults)]
     pub fn set_document_tie_breaker(&mut self, node: Option<NodeId>) {
         self.document_tie_breaker = node;
@@ -891,7 +910,7 @@ impl Raft {
         Quorum::of(self.log.membership()).is_met(|node| node == me)
     }
 
-    /// Whether the nodes for which `agrees` holds are enough for the membership in force.
+    /// Whether the nodes that satisfy `agrees` form a quorum of the current membership.
     fn quorum_met(&self, agrees: impl Fn(NodeId) -> bool) -> bool {
         Quorum::of(&self.effective_membership()).is_met(agrees)
     }
@@ -914,7 +933,7 @@ impl Raft {
         Cow::Owned(membership)
     }
 
-    /// A duration from zero to `max`.
+    /// A random duration below `max`.
     fn random(&mut self, max: Duration) -> Duration {
         let nanos = u64::try_from(max.as_nanos()).unwrap_or(u64::MAX).max(1);
         Duration::from_nanos(self.rng.next_u64() % nanos)
@@ -928,13 +947,13 @@ impl Raft {
     fn send(&mut self, to: NodeId, body: Body, rests: Rests) {
         debug_assert_ne!(to, self.settings.node);
         if self.abstains {
-            // Nothing that it says may be counted on, whatever the occasion.
+            // An abstaining node sends nothing, because none of its claims could be trusted.
             return;
         }
         self.outbox.send(to, Message { term: self.term, body }, rests);
     }
 
-    /// Term or vote have changed.
+    /// Persists a changed term or vote.
     fn write_state(&mut self) {
         self.write_hard_state(true);
     }

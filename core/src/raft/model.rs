@@ -1,11 +1,9 @@
-//! What a model checker needs of a replica: copies of it (`Clone`), a hash of whatever decides what it
-//! will do, and time-outs as things that happen. Only with the feature `model`; nothing here changes
-//! what a replica does.
+//! Support for the model checker: a hash of a node's state, and timeouts as explicit events.
+//! Compiled only with the `model` feature, and does not change behaviour.
 //!
-//! In a model the clock stands still, at a moment later than any time-out is long, and [`Raft::lapse`]
-//! makes old what is to be old when something looks at it. So no instant is in the hash, nor what the
-//! random generator yields next: they decide when a timer goes off and whether a lease is over, and in a
-//! model the one may happen at any moment and the other is chosen at each look.
+//! In the model the clock is frozen at a time later than any timeout, and [`Raft::lapse`] backdates
+//! timestamps instead. The hash therefore omits timestamps and the RNG. They only decide when a
+//! timer fires and whether a lease has expired, and the model explores both freely.
 
 use std::hash::{Hash, Hasher};
 
@@ -13,25 +11,26 @@ use super::progress::{Flow, Progress};
 use super::{Office, Raft};
 use crate::time::Time;
 
-/// What the passing of time can do to a replica.
+/// An effect of passing time that the model checker can trigger.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Lapse {
-    /// The leader that is followed was heard just now.
+    /// The leader was heard from just now.
     Heard,
-    /// It was heard longer ago than its lease lasts.
+    /// The leader's lease has expired.
     Lease,
-    /// The election time-out is over; so is the lease, which is shorter.
+    /// The election timeout has expired, and so has the shorter lease.
     Election,
     /// A leader's next heartbeat is due.
     Heartbeat,
-    /// Nobody has answered the leader for as long as it waits before it looks whether a quorum is there.
+    /// The check-quorum timer fires, and no member has responded.
     Silence,
-    /// The leader has waited long enough for the one that it hands over to.
+    /// A leadership transfer times out.
     Transfer,
 }
 
 impl Raft {
-    /// Lets time pass for one thing. [`Raft::tick`] at the same `now` then does what is due.
+    /// Adjusts timestamps so that `lapse` has happened. A [`Raft::tick`] at the same `now` then
+    /// acts on it.
     pub fn lapse(&mut self, now: Time, lapse: Lapse) {
         match (lapse, &mut self.office) {
             (Lapse::Heard, _) => self.leader_heard = self.leader.map(|_| now),
@@ -53,11 +52,13 @@ impl Raft {
         }
     }
 
-    /// Hashes whatever decides what this replica will do. Left out are the settings, which stay; what only counts
-    /// or measures, or is told to others; the generator and all instants (see above); what only a log whose
-    /// content is apart has; reads; and how many batches there were, but for how many are under way.
+    /// Hashes all state that determines future behaviour. Omits the settings, statistics, the RNG,
+    /// timestamps, state used only with external snapshot data, reads, and absolute batch numbers.
     pub fn hash_state<H: Hasher>(&self, hasher: &mut H) {
-        assert_eq!(self.contradicted, None, "a committed entry is never cut off");
+        assert_eq!(
+            self.contradicted, None,
+            "a leader sent an entry that conflicts with a committed one"
+        );
         (self.term, self.vote, self.commit, self.commit_written, self.applied).hash(hasher);
         (self.leader, self.abstains).hash(hasher);
         self.log.hash_state(hasher);
@@ -81,15 +82,15 @@ impl Raft {
 }
 
 impl Progress {
-    /// How many messages are unanswered is asked in two places: at a bound that a small world is far
-    /// from, and where a member is given up as stalled, before which a model loses its link.
+    /// Omits the in-flight count. It matters only at a limit that small worlds never reach, and for
+    /// stall detection, which the model replaces with a lost link.
     fn hash_state<H: Hasher>(&self, hasher: &mut H) {
         assert!(
             self.in_flight < super::IN_FLIGHT_MAX,
-            "a window is full: that must be in the hash"
+            "the send window is full, so the in-flight count must be hashed"
         );
         (self.matched, self.next, self.answered).hash(hasher);
-        // Where the clock stands still, who has kept up once has done so lately.
+        // With a frozen clock, a member that has caught up once always counts as caught up.
         self.kept_up.is_none().then_some(self.goal.0).hash(hasher);
         match self.flow {
             Flow::Probe { sent } => (0_u8, sent.is_some()).hash(hasher),

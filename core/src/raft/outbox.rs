@@ -1,4 +1,4 @@
-//! The choke point: nothing leaves a replica before what it claims is durable.
+//! The outbox holds back each message until the state that it reports is durable.
 
 use std::collections::VecDeque;
 
@@ -7,30 +7,30 @@ use crate::faults::{self, Fault};
 use crate::storage::StorageOp;
 use crate::time::Time;
 
-/// What must be durable before a message may leave.
+/// The state that must be durable before a message is sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Rests {
-    /// Term and vote as they are now.
+    /// The current term and vote.
     State,
-    /// The log as it is now (and the state).
+    /// The current log, term and vote.
     Log,
-    /// Only on what the sender's present office already rests on: a leader's entries may leave
-    /// while its own disk still writes them, for it counts itself only afterwards.
+    /// Nothing further. A leader may send entries while it is still persisting them, because it
+    /// counts itself towards the quorum only afterwards.
     Office,
 }
 
-/// A batch of operations handed out, named so that its completion can be told from an older term's.
+/// Identifies a batch of storage operations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Ticket {
-    /// Counts the batches of this replica from 1.
+    /// The batch's number, starting at 1.
     pub sequence: u64,
-    /// The replica's term when the batch was handed out. A completion in a later term counts for
-    /// nothing but the release of what waits for it.
+    /// The term in which the batch was issued. Its completion in a later term releases waiting
+    /// messages, but counts neither as a vote nor towards a commit.
     pub term: Term,
 }
 
-/// From so many messages on that wait for the disk none waits twice. Whoever sends entries counts answers to as many as
-/// may be on their way.
+/// Once this many messages are held back, duplicates are merged. Below that every response is kept,
+/// because the leader counts responses against its send window.
 pub(super) const HELD_MANY: usize = 2 * super::IN_FLIGHT_MAX;
 
 #[cfg_attr(feature = "model", derive(Clone))]
@@ -49,12 +49,12 @@ struct Held {
     message: Message,
 }
 
-/// Operations and messages on their way out.
+/// Pending storage operations and outgoing messages.
 #[cfg_attr(feature = "model", derive(Clone))]
 #[derive(Debug)]
 pub(super) struct Outbox {
     ops: Vec<StorageOp>,
-    /// The sequence number that the open batch will get.
+    /// The sequence number of the batch being assembled.
     open: u64,
     durable: u64,
     state_in: u64,
@@ -78,11 +78,11 @@ impl Outbox {
         }
     }
 
-    /// Writes term, vote and commit index. Messages rest on it if it `binds`, that is, if term or
-    /// vote are new; a commit index is a lower bound that nobody waits for.
+    /// Queues a hard state write. If `binds`, the term or vote has changed and later messages wait
+    /// for the write. No message waits for the commit index, which is only a lower bound.
     pub(super) fn write_state(&mut self, op: StorageOp, binds: bool) {
-        // Order matters: a commit index must not become durable before the entries it speaks of,
-        // nor entries before their term. Only a state that directly follows another replaces it.
+        // Order matters: a commit index must not become durable before its entries, nor entries
+        // before their term. So only an immediately preceding hard state can be replaced.
         if let Some(StorageOp::HardState { .. }) = self.ops.last() {
             self.ops.pop();
         }
@@ -107,7 +107,8 @@ impl Outbox {
         self.log_in = self.open;
     }
 
-    /// The log was cut off before `from`: batches on their way hold nothing of it behind that.
+    /// Records a truncation at `from`, so that batches in flight do not mark later indexes as
+    /// durable.
     pub(super) fn truncated(&mut self, from: Index) {
         for flight in &mut self.flights {
             flight.last = flight.last.min(from.previous());
@@ -133,9 +134,9 @@ impl Outbox {
         }
     }
 
-    /// An earlier message that waits for the same and says the same: of answers to heartbeats the newest says
-    /// all. A disk may hang for ever, while heartbeats go on, entries are sent again and elections are tried.
-    /// As long as few wait, whoever counts what it has sent hears of each.
+    /// Finds a held message that `message` can replace: one for the same peer and batch that is
+    /// also a heartbeat reply, or that is identical once [`HELD_MANY`] are held. This bounds memory
+    /// when a disk hangs while heartbeats, retransmissions and elections continue.
     fn repeated(&mut self, to: NodeId, message: &Message, until: u64) -> Option<&mut Message> {
         let answers = |message: &Message| matches!(message.body, Body::HeartbeatReply { .. });
         let many = self.held.len() >= HELD_MANY;
@@ -148,7 +149,7 @@ impl Outbox {
         self.held.iter_mut().rfind(same).map(|held| &mut held.message)
     }
 
-    /// The term has changed: what was held back speaks for a term that is over.
+    /// Drops the held messages, which belong to a term that has ended.
     pub(super) fn forget_held(&mut self) {
         self.held.clear();
     }
@@ -168,11 +169,13 @@ impl Outbox {
         Some((ticket, std::mem::take(&mut self.ops)))
     }
 
-    /// A batch is durable. Returns the last index of the log when it was handed out.
+    /// Marks a batch as durable and releases the messages that waited for it. Returns the last log
+    /// index that the batch covers.
     pub(super) fn complete(&mut self, ticket: Ticket) -> Index {
         let flight = self.flights.pop_front();
-        let flight = flight.unwrap_or_else(|| unreachable!("a completion has a batch"));
-        assert_eq!(flight.ticket, ticket, "batches become durable in order");
+        let flight =
+            flight.unwrap_or_else(|| unreachable!("a completion must match a batch in flight"));
+        assert_eq!(flight.ticket, ticket, "batches must complete in order");
         self.durable = ticket.sequence;
         while self.held.front().is_some_and(|held| held.until <= self.durable) {
             let Some(held) = self.held.pop_front() else { break };
@@ -181,25 +184,25 @@ impl Outbox {
         flight.last
     }
 
-    /// How many batches are on their way to the disk.
+    /// The number of batches being persisted.
     pub(super) fn in_flight(&self) -> usize {
         self.flights.len()
     }
 
-    /// Since when the oldest batch has been on its way to the disk.
+    /// When the oldest batch in flight was issued.
     pub(super) fn waiting_since(&self) -> Option<Time> {
         self.flights.front().map(|flight| flight.since)
     }
 
-    /// What is held back, for whom, and until which batch is durable.
+    /// The held messages, each with its recipient and the batch that it waits for.
     #[cfg(test)]
     pub(super) fn held(&self) -> impl Iterator<Item = (NodeId, &Message, u64)> {
         self.held.iter().map(|held| (held.to, &held.message, held.until))
     }
 
-    /// Hashes what is on its way out, for a model checker: batches by how many are before them, and what
-    /// is held back once however often it is, in no order, as in a network where anything may arrive
-    /// twice and overtake anything.
+    /// Hashes the outbox for the model checker. Batch numbers are relative to the last durable one.
+    /// Held messages are hashed as a set, because the network may duplicate and reorder them
+    /// anyway.
     #[cfg(feature = "model")]
     pub(super) fn hash_state<H: std::hash::Hasher>(&self, hasher: &mut H) {
         use std::hash::Hash as _;

@@ -1,4 +1,4 @@
-//! What a leader knows of one member's log.
+//! The leader's replication state for each member.
 
 use std::time::Duration;
 
@@ -7,57 +7,57 @@ use super::types::Index;
 use super::types::ReadId;
 use crate::time::Time;
 
-/// How entries are sent to a member.
+/// How the leader currently replicates to a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Flow {
-    /// One message at a time, until it is known where the logs agree.
+    /// One message at a time, until the match index is found.
     Probe {
-        /// When a message went out that has not been answered.
+        /// When the unanswered probe was sent, if any.
         sent: Option<Time>,
     },
-    /// As fast as the window allows.
+    /// Pipelined, up to the in-flight limit.
     Replicate,
-    /// As `Replicate`, but what is next to be sent is being read from the disk.
+    /// Like `Replicate`, but paused while the next entries are read from disk.
     Read {
-        /// Which read.
+        /// The pending read.
         id: ReadId,
     },
-    /// A snapshot is out; entries follow once it has been taken up.
+    /// Paused until the member acknowledges a snapshot.
     Install {
-        /// What the snapshot covers.
+        /// The snapshot's index.
         until: Index,
     },
 }
 
-/// What a leader knows of one member's log.
+/// The leader's view of one member's log.
 #[derive(Clone, Debug)]
 pub(super) struct Progress {
-    /// The member holds the leader's log up to here, durably.
+    /// The highest index that is known to be durable on the member.
     pub matched: Index,
     /// The next entry to send.
     pub next: Index,
-    /// How to send.
+    /// The replication mode.
     pub flow: Flow,
-    /// Append messages sent in `Replicate` and not answered.
+    /// Unacknowledged append messages sent in `Replicate`.
     pub in_flight: usize,
-    /// When an answer last came.
+    /// When the member last responded.
     pub active: Time,
-    /// Whether an answer ever came in this term; until then `active` is only the benefit of doubt.
+    /// Whether the member has responded in this term. Until then, `active` is only a grace period.
     pub answered: bool,
-    /// The highest heartbeat round answered.
+    /// The highest heartbeat round acknowledged.
     pub round: u64,
-    /// Since when heartbeats are answered, but not the entries that went out.
+    /// Since when the member has answered heartbeats but not appends.
     pub stalled: Option<Time>,
-    /// How long it takes to acknowledge; decides nothing.
+    /// Acknowledgement latency, for statistics only.
     pub measured: Measured,
-    /// What was committed when it last held all of an earlier such goal, and when that was.
+    /// The current catch-up round: the commit index to reach, and when the round began.
     pub goal: (Index, Time),
-    /// It holds all that was committed at this time.
+    /// The start of the last completed round. The member has all entries committed by then.
     pub kept_up: Option<Time>,
 }
 
-/// After so many heartbeats' time in which heartbeats are answered and entries are not, what was
-/// sent counts as lost: the receiver may have dropped it without the link breaking.
+/// If a member answers heartbeats but not appends for this many heartbeat intervals, the appends
+/// are considered lost. A receiver can drop messages without the link breaking.
 const STALLED_HEARTBEATS_MAX: u32 = 20;
 
 impl Progress {
@@ -73,14 +73,15 @@ impl Progress {
             round: 0,
             stalled: None,
             measured: Measured::default(),
-            // Nothing is known of it yet: its first goal is all that there is.
+            // The first round's target is the whole log.
             goal: (last, now),
             kept_up: None,
         }
     }
 
-    /// While writes go on, a member is always a little behind. So it is measured in rounds (Ongaro's
-    /// thesis, section 4.2.1): it has to hold what was committed when the round began.
+    /// Updates the catch-up round. Under continuous writes a member always lags slightly, so it
+    /// only has to reach the commit index from the start of the round (Ongaro's thesis, section
+    /// 4.2.1).
     pub(super) fn keep_up(&mut self, now: Time, commit: Index) {
         if self.matched >= self.goal.0 {
             self.kept_up = Some(self.goal.1);
@@ -88,7 +89,7 @@ impl Progress {
         }
     }
 
-    /// The member has said that it holds the log up to `matched`.
+    /// Handles an acknowledgement of the log up to `matched`.
     pub(super) fn appended(&mut self, now: Time, matched: Index) {
         self.measured.acknowledged(now, matched);
         self.stalled = None;
@@ -104,8 +105,7 @@ impl Progress {
         }
     }
 
-    /// A message with `count` entries from `next` on goes out, in `Replicate`, where at most `max` may be
-    /// unanswered.
+    /// Records an append of `count` entries starting at `next`. `max` is the in-flight limit.
     pub(super) fn sends(&mut self, now: Time, count: usize, max: usize) {
         self.in_flight += 1;
         if count > 0 {
@@ -121,8 +121,8 @@ impl Progress {
         self.next = self.matched.next();
     }
 
-    /// The member has refused the entries after `prev`; `agree` is where the logs may agree.
-    /// Returns whether that is news.
+    /// Handles the rejection of an append after index `prev`. `agree` is the highest index at which
+    /// the logs may match. Returns `false` if the rejection is stale.
     pub(super) fn refused(&mut self, prev: Index, agree: Index) -> bool {
         match self.flow {
             Flow::Replicate | Flow::Read { .. } if prev <= self.matched => return false,
@@ -137,18 +137,19 @@ impl Progress {
         true
     }
 
-    /// An answer came.
+    /// Records a response from the member.
     pub(super) fn hear(&mut self, now: Time) {
         self.active = now;
         self.answered = true;
     }
 
-    /// A heartbeat was answered. Measured in time, not in answers: reads send heartbeats too.
+    /// Handles a heartbeat reply, and detects lost probes and appends. It measures time rather than
+    /// counting replies, because reads trigger extra heartbeats.
     pub(super) fn beat(&mut self, now: Time, heartbeat: Duration) {
         if let Flow::Probe { sent } = &mut self.flow {
             *sent = sent.filter(|sent| now.since(*sent) < heartbeat);
         } else if self.in_flight > 0 || self.next > self.matched.next() {
-            // Also what carries a commit index alone is awaited, or lost ones would fill the window.
+            // Appends that carry only a commit index count too, or lost ones would fill the window.
             let since = *self.stalled.get_or_insert(now);
             if now.since(since) >= heartbeat * STALLED_HEARTBEATS_MAX {
                 self.probe();
@@ -156,14 +157,15 @@ impl Progress {
         }
     }
 
-    /// The member runs anew. It may hold less than it did: where the logs agree is found out from there.
+    /// Forgets the match index of a member that has restarted, because it may have lost entries.
     pub(super) fn restart(&mut self) {
         self.probe();
         self.matched = Index::ZERO;
     }
 
-    /// What was under way may be lost: find out anew where the logs agree. A search goes on where it
-    /// is, and a snapshot is assumed to have arrived: if not, the refusal tells.
+    /// Returns to probing, because messages in flight may be lost. A probe in progress keeps its
+    /// position. A snapshot is assumed to have arrived; if it has not, the next rejection shows
+    /// that.
     pub(super) fn probe(&mut self) {
         if matches!(self.flow, Flow::Replicate | Flow::Read { .. }) {
             self.next = self.matched.next();

@@ -1,25 +1,27 @@
-//! What members have promised to hold, as their leader knows it, also once it does not lead any more.
+//! Watermarks of what each member has acknowledged, used to detect a rolled-back data directory. A
+//! node keeps them after it stops leading.
 //!
-//! A member whose disk was put back to an earlier state does not know what it has acknowledged since. Its leader
-//! does. What it has acknowledged *and* is committed no later term takes back, nor does a whole copy in the place
-//! of another: whoever holds less has lost it. What is not committed may be gone for good reason, so it counts
-//! again only once the member says again that it holds it.
+//! A member that was restored from a backup does not know what it acknowledged since, but its
+//! leader does. Entries that are both acknowledged and committed are never removed by a later term
+//! or a snapshot, so a member whose log ends earlier has lost data. Uncommitted entries may be
+//! truncated legitimately, so after a restart they count only once the member acknowledges them
+//! again.
 
 use serde::{Deserialize, Serialize};
 
 use super::{Index, NodeId, Office, Raft, Term};
 
-/// What a member of a log must hold from now on.
+/// Lower bounds on a member's term and last log index.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Promise {
-    /// It has been in this term, and terms never fall.
+    /// A term that the member has reached. Terms never decrease.
     pub term: Term,
-    /// It has acknowledged the log up to here, and that is committed.
+    /// The highest committed index that the member has acknowledged.
     pub index: Index,
 }
 
 impl Promise {
-    /// Whether a log that is in `term` and ends at `last` has lost some of it.
+    /// Whether a log in `term` that ends at `last` has lost acknowledged state.
     #[must_use]
     pub fn is_broken_by(self, term: Term, last: Index) -> bool {
         term < self.term || last < self.index
@@ -27,7 +29,7 @@ impl Promise {
 }
 
 impl Raft {
-    /// What `member` is known to have promised to this replica, which leads or has led since it was started.
+    /// The watermark of `member`, known if this node has led since its process started.
     #[must_use]
     pub fn promise_of(&self, member: NodeId) -> Option<Promise> {
         let before = self.promises.get(&member).copied();
@@ -40,7 +42,7 @@ impl Raft {
         Some(Promise { term: self.term, index })
     }
 
-    /// The office is about to end, and with it all that is known of the members but this.
+    /// Saves the members' watermarks before the leader state is discarded.
     pub(super) fn keep_promises(&mut self) {
         let Office::Leader(leading) = &self.office else { return };
         let members = leading.progress.keys();
@@ -48,7 +50,8 @@ impl Raft {
         self.promises = kept.collect();
     }
 
-    /// `member` runs anew, on what its disk holds by now: what it had acknowledged counts once it says so again.
+    /// Reports that `member` has restarted. Its acknowledgements count towards commits only once it
+    /// repeats them.
     pub fn restarted(&mut self, member: NodeId) {
         let promise = self.promise_of(member);
         let Office::Leader(leading) = &mut self.office else { return };

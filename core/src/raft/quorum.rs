@@ -1,13 +1,14 @@
-//! What is enough: the one type that decides votes, pre-votes, commit, check-quorum and reads.
+//! The quorum rule for votes, pre-votes, commits, check-quorum and reads.
 //!
-//! A quorum of a half is a majority of its voters, or exactly half of them if that half holds the
-//! tie-breaker. As weights: 2 a voter, 3 the tie-breaker; more than half of the sum is enough. At
-//! odd sizes the extra weight changes nothing. Of a joint membership both halves must agree.
+//! A quorum of a voter set is a majority, or exactly half if that half includes the tie-breaker.
+//! This is implemented with weights: 2 per voter and 3 for the tie-breaker, of which more than half
+//! must agree. With an odd number of voters the extra weight makes no difference. A joint
+//! membership needs a quorum of both voter sets.
 
 use super::types::{Half, Index, Membership, NodeId};
 use crate::faults::{self, Fault};
 
-/// The halves that must agree.
+/// Evaluates quorums of one or two voter sets.
 #[derive(Clone, Copy, Debug)]
 pub struct Quorum<'a> {
     incoming: &'a Half,
@@ -16,33 +17,33 @@ pub struct Quorum<'a> {
 }
 
 impl<'a> Quorum<'a> {
-    /// The quorums of a membership.
+    /// The quorum rule of a membership.
     #[must_use]
     pub fn of(membership: &'a Membership) -> Self {
         let outgoing = membership.outgoing.as_ref();
         Self { incoming: &membership.incoming, outgoing, membership: Some(membership) }
     }
 
-    /// The quorums of one half alone.
+    /// The quorum rule of a single voter set.
     #[must_use]
     pub fn of_half(half: &'a Half) -> Self {
         Self { incoming: half, outgoing: None, membership: None }
     }
 
-    /// Whether the nodes for which `agrees` holds are enough. Without voters nothing is.
+    /// Whether the nodes that satisfy `agrees` form a quorum. Always false without voters.
     #[must_use]
     pub fn is_met(&self, agrees: impl Fn(NodeId) -> bool) -> bool {
         self.half_is_met(self.incoming, &agrees)
             && self.outgoing.is_none_or(|half| self.half_is_met(half, &agrees))
     }
 
-    /// Whether no answer that is still out can make it enough: `refuses` have said no.
+    /// Whether the nodes that satisfy `refuses` make a quorum impossible.
     #[must_use]
     pub fn is_lost(&self, refuses: impl Fn(NodeId) -> bool) -> bool {
         !self.is_met(|node| !refuses(node))
     }
 
-    /// The highest index that a quorum holds, given what each voter holds.
+    /// The highest index that a quorum has stored, given each voter's match index.
     #[must_use]
     pub fn index(&self, held: impl Fn(NodeId) -> Index) -> Index {
         let candidates = self.everyone().map(&held);

@@ -1,4 +1,5 @@
-//! Linearizable reads without a write: read index (Ongaro's thesis, section 6.4). No leases.
+//! Linearizable reads with the read index protocol (Ongaro's thesis, section 6.4). Does not rely on
+//! leases.
 
 use std::collections::VecDeque;
 
@@ -6,24 +7,24 @@ use thiserror::Error;
 
 use super::{Index, Office, Quorum, Raft};
 
-/// Reads that may wait at one time.
+/// Maximum number of pending reads.
 const READS_MAX: usize = 4096;
 
-/// Why a read cannot be served here.
+/// Why a read index request was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum ReadError {
-    /// Ask the leader.
+    /// This node is not the leader.
     #[error("not the leader")]
     NotLeader,
-    /// The leader does not know yet what is committed: try again.
+    /// The leader's commit index may not be current yet. Retry later.
     #[error("the leader has not committed an entry of its own term yet")]
     NoOwnEntry,
-    /// Too many wait.
+    /// Too many reads are pending.
     #[error("too many reads are waiting")]
     Busy,
 }
 
-/// Reads that wait for a quorum to confirm that this leader still leads.
+/// Reads that wait for a quorum to confirm this node's leadership.
 #[cfg_attr(feature = "model", derive(Clone))]
 #[derive(Default, Debug)]
 pub(super) struct Reads {
@@ -32,11 +33,12 @@ pub(super) struct Reads {
 }
 
 impl Raft {
-    /// Asks for the index that a linearizable read begun now must have applied. The answer comes
-    /// from [`Raft::take_read`] under the caller's `token`, or never, if leadership is lost first.
+    /// Requests the index that must be applied before a linearizable read that starts now. The
+    /// result arrives through [`Raft::take_read`] with the same `token`, or never if leadership is
+    /// lost first.
     ///
     /// # Errors
-    /// [`ReadError`]: nothing waits.
+    /// A [`ReadError`] if the request is rejected.
     pub fn read(&mut self, token: u64) -> Result<(), ReadError> {
         let (settled, commit) = (self.is_settled_leader(), self.commit);
         let Office::Leader(leading) = &mut self.office else { return Err(ReadError::NotLeader) };
@@ -52,7 +54,8 @@ impl Raft {
         Ok(())
     }
 
-    /// The next read that may be served once its index is applied: its token and that index.
+    /// The token and read index of the next confirmed read. It may be served once that index is
+    /// applied.
     pub fn take_read(&mut self) -> Option<(u64, Index)> {
         let Office::Leader(leading) = &mut self.office else { return None };
         leading.reads.ready.pop_front()

@@ -1,4 +1,4 @@
-//! Entries, heartbeats, commit.
+//! Log replication: appends, snapshots, heartbeats and the commit rule.
 
 use super::progress::Flow;
 use super::{
@@ -10,11 +10,11 @@ use crate::marks::sometimes;
 use crate::storage::StorageOp;
 use crate::time::Time;
 
-/// A leader has sent another entry than the one that is committed here.
+/// A leader sent an entry that conflicts with a committed one.
 struct Contradicted;
 
 impl Raft {
-    /// Appends an entry of the leader's own term.
+    /// Appends an entry in the leader's current term.
     pub(super) fn append_own(&mut self, payload: Payload) -> Index {
         let index = self.log.last_index().next();
         let entry = Entry { index, term: self.term, payload };
@@ -36,7 +36,8 @@ impl Raft {
         commit: Index,
     ) {
         if prev_index < self.log.snapshot().index {
-            // All up to the snapshot is committed here; the leader may go on from there.
+            // Everything up to the snapshot is committed, so the leader can continue from the
+            // commit index.
             let matched = self.commit;
             self.send(from, Body::Appended { matched }, Rests::Log);
             return;
@@ -53,7 +54,7 @@ impl Raft {
         let consecutive = entries.iter().zip(prev_index.0 + 1..).all(|(e, i)| e.index.0 == i);
         let rising = entries.iter().try_fold(prev_term, |t, e| (e.term >= t).then_some(e.term));
         if !consecutive || rising.is_none_or(|last| last > self.term) {
-            // Not what any leader sends; nothing in it can be trusted.
+            // No correct leader sends this, so ignore the whole message.
             return;
         }
         let matched = Index(prev_index.0 + entries.len() as u64);
@@ -64,7 +65,7 @@ impl Raft {
         self.send(from, Body::Appended { matched }, Rests::Log);
     }
 
-    /// Appends those of `entries` that are not there yet, cutting off what contradicts them.
+    /// Appends the entries that the log lacks, truncating any that conflict.
     fn append_new(&mut self, mut entries: Vec<Entry>) -> Result<(), Contradicted> {
         let held = entries.iter().take_while(|e| self.log.term_at(e.index) == Some(e.term)).count();
         let new = entries.split_off(held);
@@ -95,7 +96,7 @@ impl Raft {
     }
 
     pub(super) fn commit_to(&mut self, index: Index) {
-        assert!(index <= self.log.last_index(), "a commit index is in the log");
+        assert!(index <= self.log.last_index(), "the commit index must be within the log");
         self.commit = self.commit.max(index);
     }
 
@@ -107,7 +108,7 @@ impl Raft {
         }
         let matched = snapshot.index;
         if self.log.term_at(snapshot.index) == Some(snapshot.term) {
-            // The log has it all; only the commit index lagged.
+            // The log already has the snapshot's entries; only the commit index was behind.
             self.commit_to(snapshot.index);
         } else if self.settings.content == Content::Apart {
             sometimes!(DeltaRefused);
@@ -119,7 +120,7 @@ impl Raft {
         self.send(from, Body::Appended { matched }, Rests::Log);
     }
 
-    /// Forgets every entry: the log goes on behind `snapshot`.
+    /// Discards all entries and restarts the log at `snapshot`.
     pub(super) fn begin_behind(&mut self, snapshot: Snapshot) {
         self.log.reset(snapshot.clone());
         self.outbox.truncated(snapshot.index.next());
@@ -133,7 +134,7 @@ impl Raft {
     }
 
     pub(super) fn on_heartbeat(&mut self, from: NodeId, commit: Index, round: u64) {
-        // The leader names no more than it knows this log to hold.
+        // The leader caps `commit` at this node's match index.
         self.commit_to(commit.min(self.log.last_index()));
         self.send(from, Body::HeartbeatReply { round }, Rests::State);
     }
@@ -183,8 +184,8 @@ impl Raft {
         progress.round = progress.round.max(round);
         progress.beat(now, heartbeat);
         let behind = progress.matched < last;
-        // A probe is due even from the end of the log, where there is no entry to send: after a lost
-        // snapshot only its refusal tells.
+        // Probe even if there is no entry to send: only a rejection reveals that a snapshot was
+        // lost.
         let probing = matches!(progress.flow, Flow::Probe { .. });
         self.serve_reads();
         if behind {
@@ -192,8 +193,8 @@ impl Raft {
         }
     }
 
-    /// Sends `to` what it lacks, as far as its window allows; with `even_empty` also if that is
-    /// only the commit index.
+    /// Sends `to` the entries that it lacks, up to the in-flight limit. With `even_empty`, sends
+    /// the commit index even if there are no entries.
     pub(super) fn send_entries(&mut self, now: Time, to: NodeId, even_empty: bool) {
         let mut even_empty = even_empty;
         loop {
@@ -223,7 +224,7 @@ impl Raft {
                     self.read_for(to);
                     return;
                 }
-                // Where the logs agree is found out without an entry.
+                // A probe needs no entries.
                 (None, _) => Vec::new(),
             };
             let more = match &mut progress.flow {
@@ -287,7 +288,7 @@ impl Raft {
             sometimes!(LeaderWithoutQuorum);
             self.resign(now);
         } else if overdue && !transferring && !self.is_alone() && self.is_outrun(now) {
-            // Its own disk is what everybody waits for: another leader serves them better.
+            // The leader's own disk is the bottleneck, so another leader would do better.
             sometimes!(SlowLeader);
             self.hand_over(now);
         } else {
@@ -295,16 +296,18 @@ impl Raft {
         }
     }
 
-    /// Whether a voter's disk is ahead of the leader's own. Where all are slow nobody would lead for long
-    /// enough to decide anything, were the office handed on.
+    /// Whether another voter has persisted more than the leader. If all disks are slow,
+    /// transferring leadership would only prevent progress.
     fn is_outrun(&self, now: Time) -> bool {
-        // Where every entry is durable, something else is overdue, and whoever holds them all is ahead.
+        // If all entries are durable, another write is overdue, and any voter with the whole log
+        // counts as ahead.
         let own = self.stored.min(self.log.last_index().previous());
         let best = self.best_successor(now, |_| true).and_then(|voter| self.matched(voter));
         best.is_some_and(|matched| matched > own)
     }
 
-    /// The logs of shards that one node leads beat together: their heartbeats are one packet a peer.
+    /// The next heartbeat time. Shard logs align theirs, so that a node sends one packet per peer
+    /// for all of them.
     fn next_beat(&self, now: Time) -> Time {
         match self.settings.content {
             Content::Apart => now.after_multiple(self.settings.heartbeat),
@@ -325,8 +328,8 @@ impl Raft {
         }
     }
 
-    /// Commits what a quorum holds, if the last of it is of the leader's own term (Raft paper,
-    /// section 5.4.2).
+    /// Commits the highest index stored on a quorum, if that entry is from the current term (Raft
+    /// paper, section 5.4.2).
     pub(super) fn advance_commit(&mut self, now: Time) {
         let me = self.settings.node;
         let Office::Leader(leading) = &self.office else { return };
@@ -338,7 +341,8 @@ impl Raft {
         };
         let membership = self.effective_membership();
         let quorum = Quorum::of(&membership);
-        // Mostly there is no more than before: whether there is, one look at each voter says.
+        // Fast path: usually no quorum is past the commit index, which takes only one pass to
+        // check.
         if !quorum.is_met(|node| held(node) > self.commit) {
             return;
         }

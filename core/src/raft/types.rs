@@ -1,4 +1,4 @@
-//! Entries, memberships, snapshots and messages of one log.
+//! The entries, memberships, snapshots and messages of a Raft log.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,51 +7,51 @@ pub use crate::log_types::{
     Entry, Half, LogRead, Membership, Payload, ReadId, Snapshot, size_of_entry,
 };
 
-/// A message between two nodes about one log. The sender is known from the authenticated link.
+/// A Raft message. The sender is identified by the authenticated link.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Message {
     /// The sender's current term.
     pub term: Term,
-    /// What it says.
+    /// The message's type and content.
     pub body: Body,
 }
 
-/// What a message says.
+/// The type and content of a Raft message.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Body {
-    /// Would you vote for me in `next`? Changes nobody's term or vote.
+    /// Asks whether the receiver would vote for the sender in term `next`. Changes no term or vote.
     PreVote {
         /// The term the sender would campaign in.
         next: Term,
-        /// The index of the last entry in its log.
+        /// The index of the sender's last entry.
         last_index: Index,
         /// The term of that entry.
         last_term: Term,
     },
-    /// The answer to a pre-vote. Never counted as a vote.
+    /// The response to a pre-vote. Never counted as a vote.
     PreVoteReply {
-        /// The term that was asked about.
+        /// The term from the request.
         next: Term,
-        /// Whether the sender would vote for it.
+        /// Whether the sender would grant its vote.
         granted: bool,
     },
-    /// Vote for me in this message's term.
+    /// Requests a vote in the message's term (RequestVote).
     Vote {
-        /// The index of the last entry in its log.
+        /// The index of the sender's last entry.
         last_index: Index,
         /// The term of that entry.
         last_term: Term,
-        /// The present leader asked for this election: its lease does not stand against it.
+        /// Whether the leader requested this election, which overrides its lease.
         transfer: bool,
     },
-    /// The answer to a vote request, of this message's term.
+    /// The response to a vote request in the message's term.
     VoteReply {
-        /// Whether the vote was given.
+        /// Whether the vote was granted.
         granted: bool,
     },
-    /// Entries that follow (`prev_index`, `prev_term`); may be none.
+    /// Replicates zero or more entries (AppendEntries).
     Append {
-        /// The entry before the first one sent.
+        /// The index that precedes the first entry.
         prev_index: Index,
         /// Its term.
         prev_term: Term,
@@ -60,37 +60,37 @@ pub enum Body {
         /// The leader's commit index.
         commit: Index,
     },
-    /// The sender's log agrees with the leader's up to `matched`, durably.
+    /// Acknowledges that the sender's log durably matches the leader's up to `matched`.
     Appended {
-        /// The last index that agrees.
+        /// The highest matching index.
         matched: Index,
     },
-    /// The sender has no entry (`prev_index`, its term): try lower.
+    /// Rejects an append whose preceding entry does not match the sender's log.
     AppendRefused {
-        /// The `prev_index` that was refused, so that a stale refusal is recognised.
+        /// The rejected `prev_index`, by which the leader recognizes stale rejections.
         prev_index: Index,
-        /// The highest index at which the logs may agree.
+        /// The highest index at which the logs may match.
         hint_index: Index,
-        /// The term of the sender's entry there.
+        /// The term of the sender's entry at that index.
         hint_term: Term,
     },
-    /// The state up to an index, instead of entries that are no longer kept.
+    /// Sends a snapshot in place of compacted entries (InstallSnapshot).
     Install {
-        /// The state.
+        /// The snapshot.
         snapshot: Snapshot,
     },
-    /// The leader is alive.
+    /// The leader's keepalive.
     Heartbeat {
-        /// What the receiver may commit: never above what it is known to hold.
+        /// The commit index, capped at the receiver's match index.
         commit: Index,
-        /// Rises with every round; the reply repeats it (check-quorum and read index count replies).
+        /// A counter that the reply echoes, for check-quorum and read index.
         round: u64,
     },
-    /// The answer to a heartbeat.
+    /// The response to a heartbeat.
     HeartbeatReply {
-        /// The round answered.
+        /// The round from the heartbeat.
         round: u64,
     },
-    /// The leader wants the receiver to campaign now.
+    /// Instructs the target of a leadership transfer to campaign immediately.
     TimeoutNow,
 }

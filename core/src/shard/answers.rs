@@ -1,4 +1,4 @@
-//! Who is told what, and when.
+//! Decides when a write is answered, and with which result: commit, write quorum or deadline.
 
 use super::api::Told;
 use super::types::SessionId;
@@ -12,13 +12,13 @@ use crate::marks::sometimes;
 use crate::raft::Membership;
 
 impl Shard {
-    /// The batch's entry is committed.
+    /// Acknowledges a committed batch, or holds it until the write quorum is met.
     pub(super) fn committed(&mut self, batch: Batch) {
         let governed = self.raft.membership_at(batch.at.index);
         if self.terms.asynchronous || self.is_implied(governed) {
             self.acknowledge(batch.at, batch.runs);
         } else if let Some(awaiting) = self.writer.awaiting.get_mut(&batch.at.index) {
-            // Somebody asks again for what still waits.
+            // A retry of a request that is still waiting for the write quorum.
             awaiting.batch.runs.extend(batch.runs);
         } else {
             let membership = governed.clone();
@@ -26,8 +26,8 @@ impl Shard {
         }
     }
 
-    /// Whether the commit of an entry that this membership governs already says that the write quorum
-    /// holds it: an odd number of voters decides by a majority, which is what is asked for.
+    /// Whether a Raft commit under `membership` already satisfies the write quorum. This is the
+    /// case for an odd number of voters and a write quorum of at most a majority.
     fn is_implied(&self, membership: &Membership) -> bool {
         let voters = membership.incoming.voters.len();
         let enough = match self.terms.write_quorum {
@@ -38,8 +38,7 @@ impl Shard {
         !membership.is_joint() && voters % 2 == 1 && enough
     }
 
-    /// Whether as many voters as the write quorum asks for are known to hold the entry durably, which
-    /// this membership governs.
+    /// Whether enough voters of `membership` have persisted the entry to satisfy the write quorum.
     fn is_held(&self, index: Index, membership: &Membership) -> bool {
         let mut halves = std::iter::once(&membership.incoming).chain(&membership.outgoing);
         halves.all(|half| {
@@ -56,7 +55,7 @@ impl Shard {
         })
     }
 
-    /// Looks what has become of batches whose fate was open.
+    /// Answers unresolved batches whose entries have since been committed or overwritten.
     pub(super) fn resolve(&mut self) {
         let applied = self.follow.applied;
         while let Some(entry) = self.writer.unresolved.first_entry() {
@@ -64,7 +63,7 @@ impl Shard {
             let committed = self.raft.commit() >= at.index;
             let term = self.raft.term_at(at.index);
             match term {
-                // In the log as it was appended, and not in the copy yet.
+                // The entry is still in the log but has not been applied yet.
                 Some(term) if term == at.term && applied < at.index => break,
                 Some(term) if term == at.term => {
                     sometimes!(CommittedAfterAll);
@@ -72,7 +71,7 @@ impl Shard {
                     self.committed(batch);
                 }
                 _ if !committed => break,
-                // Another entry is there: it has not been done and never will.
+                // A different entry was committed at this index, so the batch can never be applied.
                 Some(_) => {
                     sometimes!(AppendedInVain);
                     let batch = entry.remove();
@@ -93,13 +92,14 @@ impl Shard {
             return;
         }
         if !self.raft.is_leader() {
-            // Nobody tells a follower who holds what.
+            // Only the leader tracks replication progress, so the quorum cannot be confirmed now.
             for Awaiting { batch, .. } in std::mem::take(&mut self.writer.awaiting).into_values() {
                 batch.runs.iter().for_each(|run| self.fail(run.id, below_quorum(run, batch.at)));
             }
             return;
         }
-        // One that waits for a server that is gone does not hold up one of a later membership.
+        // Check every batch: one that waits for a failed server must not block a batch from a later
+        // membership.
         let all = self.writer.awaiting.iter();
         let held = all.filter(|(index, awaiting)| self.is_held(**index, &awaiting.membership));
         let held: Vec<Index> = held.map(|(index, _)| *index).collect();
@@ -110,7 +110,7 @@ impl Shard {
         }
     }
 
-    /// Everybody in the batch learns what came of it.
+    /// Replies to each request in a batch with its outcome.
     pub(super) fn acknowledge(&mut self, at: Position, runs: Vec<Run>) {
         self.follow.told = self.follow.told.max(at.index);
         for Run { id, told, .. } in runs {
@@ -124,8 +124,8 @@ impl Shard {
         }
     }
 
-    /// What a write would be refused with at the moment, by this replica as a leader; of a caretaker: an
-    /// insert. `None`: it can be written.
+    /// The error with which this replica would reject a write right now, or `None` if it accepts
+    /// writes. For a caretaker, this is the error for an insert.
     #[must_use]
     pub fn refuses(&self) -> Option<ShardError> {
         let because = |why: &str| Some(ShardError::Unavailable(why.to_owned()));
@@ -133,7 +133,7 @@ impl Shard {
             return Some(self.not_owner());
         }
         if self.sealed {
-            return because("its database goes over to another cluster");
+            return because("the database is being moved to another cluster");
         }
         if let Some(error) = self.out_of_reach() {
             return Some(error);
@@ -142,25 +142,25 @@ impl Shard {
             return because(&fault.to_string());
         }
         if self.raft.is_transferring() {
-            return because("it is being handed over to another server");
+            return because("ownership is being transferred to another server");
         }
         if !self.raft.is_settled_leader() {
-            return because("its owner has just been elected");
+            return because("the new owner has not committed an entry in its term yet");
         }
         if self.copy != CopyState::Open {
-            return because("it is being opened");
+            return because("the copy is being opened");
         }
         self.terms.static_owner.is_some().then(|| self.owner_only())
     }
 
-    /// Why an insert was not done by this caretaker.
+    /// The error for an insert that this replica rejects because it is only a caretaker.
     pub(super) fn owner_only(&self) -> ShardError {
         let here = |node| self.raft.is_active(self.now, node);
         match &self.terms.static_owner {
             Some(owner) if !owner.node.is_some_and(here) => {
                 ShardError::OwnerAway { owner: owner.name.clone() }
             }
-            // The owner is there, and takes over soon.
+            // The static owner is reachable and will take over soon.
             Some(_) | None => ShardError::NotOwner { owner: None },
         }
     }
@@ -171,7 +171,8 @@ impl Shard {
         }
     }
 
-    /// This replica does not lead any more: who waits to be run is to ask the next owner.
+    /// Fails queued, executing and unconfirmed requests after a loss of leadership, so that clients
+    /// retry at the new owner.
     pub(super) fn send_away_waiting(&mut self) {
         let error = self.not_owner();
         for write in std::mem::take(&mut self.writer.queue) {
@@ -181,7 +182,7 @@ impl Shard {
         self.send_away_asking(&error);
     }
 
-    /// Answers those whose time is up with what is known.
+    /// Fails requests whose deadline has passed, with an error that reflects how far they got.
     pub(super) fn sweep(&mut self) {
         let waiting = !self.writer.queue.is_empty()
             || self.writer.open.is_some()
@@ -230,8 +231,8 @@ impl Shard {
     }
 }
 
-/// What a transaction is told whose batch is committed on too few copies: one that failed in it has
-/// left nothing behind, however many hold the others.
+/// The error for a request whose batch is committed but has not reached the write quorum. A failed
+/// transaction changed nothing, so it keeps its own error.
 fn below_quorum(run: &Run, at: Position) -> ShardError {
     match &run.told {
         Told::Rows(_) | Told::Session(_) => {

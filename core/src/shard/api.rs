@@ -1,4 +1,4 @@
-//! What goes into a shard's machine and what comes out of it.
+//! Inputs and outputs of the shard state machine: requests, replies, engine calls and limits.
 
 use std::time::Duration;
 
@@ -17,80 +17,81 @@ use crate::ids::{DatabaseId, Generation, LogId, NodeId};
 use crate::snapshot_read::{SnapshotId, SnapshotKey};
 use crate::time::Time;
 
-/// Names a request of this node; never used twice in one run.
+/// Identifies a request on this node. Unique within one incarnation.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
 )]
 pub struct RequestId(pub u64);
 
-/// The server that alone may own a shard, seen from another one.
+/// The only server that may own a shard, as seen from another server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StaticOwner {
-    /// Its name, whether there is such a server or not.
+    /// The configured server name. No such server needs to exist.
     pub name: String,
-    /// The node, if by the configuration it could own the shard now.
+    /// The server's node, if the configuration currently allows it to own the shard.
     pub node: Option<NodeId>,
 }
 
-/// What the configuration says of a shard, as far as its machine needs to know.
+/// The parts of the cluster configuration that the shard state machine needs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Terms {
-    /// Which shard it is, once that is known.
+    /// The shard's id, once known.
     pub shard: Option<ShardId>,
-    /// How many voters must hold an entry durably before a write counts as acknowledged, beyond what
-    /// its commit takes. Replicas never count.
+    /// How many voters must persist an entry before a write is acknowledged, in addition to the
+    /// Raft commit. Replicas never count.
     pub write_quorum: QuorumRule,
-    /// Answer a write when the log commits it, without waiting for a larger write quorum.
+    /// Acknowledge a write at Raft commit, without waiting for a larger write quorum.
     pub asynchronous: bool,
-    /// Who should own the shard: a leader hands over to it once it holds everything.
+    /// The preferred owner. The leader transfers leadership to it once it has caught up.
     pub preferred: Option<NodeId>,
-    /// The widest scope of content hash that every copy of the shard can compute.
+    /// The widest content hash scope that every copy of the shard supports.
     pub hash_scope: HashScope,
-    /// Whether this copy may serve reads of its own: it is `ONLINE`.
+    /// Whether this copy is `ONLINE` and may serve local reads.
     pub online: bool,
-    /// The static owner, if that is another one: leading the log, this node is a caretaker.
+    /// The static owner, if it is another server. When this node leads the log it is then only a
+    /// caretaker, which may not insert.
     pub static_owner: Option<StaticOwner>,
-    /// How many shards have a copy here: their logs share one disk.
+    /// The number of shards with a copy on this node. Their logs share one disk.
     pub shards_here: usize,
     /// If set, DDL statements fail with this message.
     pub ddl_refusal: Option<String>,
 }
 
-/// A transaction that writes, or may.
+/// A request to run a transaction that may write.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Write {
-    /// Whose answer it is.
+    /// The id under which the reply is returned.
     pub id: RequestId,
-    /// What to run.
+    /// The statements to run.
     pub transaction: Transaction,
-    /// What is to be done about its coming twice.
+    /// The kind of write, which also determines how duplicates are handled.
     pub delivery: Delivery,
-    /// When the asker gives up.
+    /// When the request times out.
     pub deadline: Time,
 }
 
-/// What a read must have seen.
+/// How fresh the result of a read must be.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Consistency {
-    /// Whatever this copy has.
+    /// Whatever the local copy has applied.
     Local,
-    /// At least the entry at this position: the reader's own writes. [`Reply::Failed`] with
-    /// [`ShardError::TokenOfAnotherHistory`] if this log holds another entry there.
+    /// At least the entry at this position (read-your-writes). Fails with
+    /// [`ShardError::TokenOfAnotherHistory`] if the log has a different entry there.
     AtLeast(Position),
-    /// Everything that was acknowledged before the read began. Only the owner can tell.
+    /// Every write acknowledged before the read began. Only the owner can serve this.
     Linearizable,
-    /// What the configuration says: this copy if `readQuorum` is 1, else [`Consistency::Linearizable`].
-    /// Only the node that is asked resolves it.
+    /// [`Consistency::Local`] if `readQuorum` is 1, otherwise [`Consistency::Linearizable`].
+    /// Resolved by the node that receives the request.
     AsConfigured,
-    /// What the configuration says, and at least what the answer with this token had. Only the node that
-    /// is asked resolves it.
+    /// The configured consistency, and at least the token's position. Resolved by the node that
+    /// receives the request.
     Since(Token),
-    /// As [`Consistency::Linearizable`], in a history that holds the entry at this position.
+    /// Like [`Consistency::Linearizable`], and the log must contain the entry at this position.
     Holding(Position),
 }
 
 impl Consistency {
-    /// Whether whatever copy has what it asks for may answer. Everything else is for the owner.
+    /// Whether any sufficiently fresh copy may serve the read. Otherwise only the owner may.
     #[must_use]
     pub fn any_copy_will_do(self) -> bool {
         match self {
@@ -100,46 +101,49 @@ impl Consistency {
     }
 }
 
-/// What a reader has seen, to be given along with its next read (`readYourWrites`).
+/// The log position that a client has observed. The client sends it with its next read to get
+/// `readYourWrites` consistency.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Token {
-    /// Of which database: another one of the same name has another id.
+    /// The database. A database recreated under the same name has a different id.
     pub database: DatabaseId,
-    /// Of which shard, by its log, which no other shard ever has.
+    /// The shard's log. Log ids are never reused.
     pub log: LogId,
-    /// The last entry seen: the LSN, with its term.
+    /// The last entry observed: its index (LSN) and term.
     pub at: Position,
 }
 
-/// What a transaction may do, and what it must have seen.
+/// The operation that a SQL request performs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SqlKind {
-    /// It writes, or may.
+    /// Runs a transaction that may write.
     Write,
-    /// It only reads.
+    /// Runs a read-only transaction.
     Read(Consistency),
-    /// There is none: the shard's copies are compared at one position.
+    /// Compares the shard's copies at one log position. Has no statements.
     Compare,
-    /// There is none: the content is replaced by that of a file that was handed to a node.
+    /// Replaces the shard's content with an uploaded file. Has no statements.
     Restore(Upload),
-    /// It writes, or may, and is done once, however often it is sent.
+    /// Runs a transaction that may write, exactly once even if the request is retried.
     Once(Once),
-    /// There is none: a session is opened.
+    /// Opens a session. Has no statements.
     OpenSession,
-    /// There is none: an interactive transaction is begun. While it is open no other writes.
+    /// Begins an interactive transaction, which blocks other writes while open. Has no statements.
     Begin,
-    /// The next statements of an interactive transaction.
+    /// Runs the next statements of an interactive transaction.
     Step(TransactionId),
-    /// There is none: an interactive transaction is committed. With a session that is done once, however
-    /// often it is sent. Without one it is to be sent once: of a second sending nobody may know any more
-    /// that the first one did it.
+    /// Commits an interactive transaction. Has no statements.
+    ///
+    /// With an idempotency key the request is safe to retry. Without one it must be sent only once,
+    /// because the owner may no longer know that the first attempt committed.
     Finish(TransactionId, Option<Once>),
-    /// There is none: an interactive transaction is undone. Done also if it is gone.
+    /// Rolls back an interactive transaction. Has no statements, and succeeds even if the
+    /// transaction has already ended.
     Abandon(TransactionId),
 }
 
 impl SqlKind {
-    /// Whether whatever copy has what it asks for may answer. Everything else is for the owner.
+    /// Whether any sufficiently fresh copy may serve the request. Otherwise only the owner may.
     #[must_use]
     pub fn any_copy_will_do(&self) -> bool {
         match self {
@@ -156,7 +160,7 @@ impl SqlKind {
         }
     }
 
-    /// What makes sure that it is done once, if anything does.
+    /// The request's idempotency key, if it has one.
     #[must_use]
     pub fn once(&self) -> Option<&Once> {
         match self {
@@ -174,18 +178,18 @@ impl SqlKind {
     }
 }
 
-/// A transaction that only reads.
+/// A request to run a read-only transaction.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Read {
-    /// Whose answer it is.
+    /// The id under which the reply is returned.
     pub id: RequestId,
-    /// What to run.
+    /// The statements to run.
     pub transaction: Transaction,
-    /// What it must have seen.
+    /// How fresh the result must be.
     pub consistency: Consistency,
     /// The snapshot that the read opens or uses, if any.
     pub snapshot: Option<SnapshotAccess>,
-    /// When the asker gives up.
+    /// When the request times out.
     pub deadline: Time,
 }
 
@@ -198,167 +202,171 @@ pub enum SnapshotAccess {
     Existing(SnapshotKey),
 }
 
-/// The answer to a request.
+/// The reply to a request.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Reply {
-    /// Done. A write: acknowledged, and in the copy at this position. A read: of the copy as it was
-    /// at this position.
+    /// Success. A write was acknowledged at this position; a read saw the copy as of this position.
     Done {
-        /// Where the shard's log stood.
+        /// The position in the shard's log.
         at: Position,
         /// The result of each statement.
         rows: Vec<Rows>,
     },
-    /// Not done, or not certainly.
+    /// The request failed, or its outcome is unknown.
     Failed(ShardError),
-    /// To [`SqlKind::Compare`]: what each copy is, at the same mark of the log.
+    /// Reply to [`SqlKind::Compare`]: the hash of each copy at the same log position.
     Compared {
-        /// The copies that there are, by the configuration.
+        /// One item per configured copy.
         copies: Vec<CopyHash>,
     },
-    /// To [`SqlKind::OpenSession`]: the session is open.
+    /// Reply to [`SqlKind::OpenSession`].
     Session {
-        /// Its name in the shard's log.
+        /// The new session.
         session: SessionId,
     },
-    /// To [`SqlKind::Begin`]: it is open, and nothing is in it.
+    /// Reply to [`SqlKind::Begin`].
     Began {
-        /// Its name in the shard's log.
+        /// The new, empty transaction.
         transaction: TransactionId,
     },
-    /// To [`SqlKind::Step`]: the transaction is open still.
+    /// Reply to [`SqlKind::Step`]. The transaction is still open.
     Stepped {
         /// The results of the statements that ran, in order.
         rows: Vec<Rows>,
-        /// Why the one after those failed. Nothing of it is left, and those behind it were not run.
+        /// The error of the next statement, if it failed. That statement was rolled back, and later
+        /// ones were not run.
         error: Option<SqlError>,
     },
 }
 
-/// What one copy is at a mark.
+/// The content hash of one copy at a verification mark.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CopyHash {
-    /// Whose.
+    /// The node that holds the copy.
     pub node: NodeId,
-    /// The hash of its content, or why there is none.
+    /// The hash, or the reason why it is unavailable.
     pub hashed: Hashed,
 }
 
-/// Why a request was not done, or not certainly.
+/// Why a request failed, or why its outcome is unknown.
 #[derive(Clone, PartialEq, Debug, Error, Serialize, Deserialize)]
 pub enum ShardError {
-    /// The transaction itself failed; nothing of it is left.
+    /// The transaction failed and was rolled back.
     #[error(transparent)]
     Sql(SqlError),
-    /// Nothing ran: another node owns the shard, or none at the moment.
+    /// Not run: another node owns the shard, or it currently has no owner.
     #[error("this node does not own the shard")]
     NotOwner {
-        /// Who does, as far as is known.
+        /// The current owner, if known.
         owner: Option<NodeId>,
     },
-    /// Nothing is left of it: it inserts, and the shard's static owner is away. Everything else works.
+    /// Rolled back: the transaction inserts rows while the shard's static owner is unreachable.
     #[error(
-        "the owner of the shard, '{owner}', is away, and nobody else inserts; reads, updates and \
-         deletions work. Start it, or name another with `quorate server set-owner`"
+        "insert rejected: the shard's static owner '{owner}' is unreachable; reads, updates and \
+         deletes still work. Start it, or choose another owner with `quorate server set-owner`"
     )]
     OwnerAway {
-        /// Its name.
+        /// The static owner's name.
         owner: String,
     },
-    /// Nothing ran: too few of the copies that count are in reach.
-    #[error("too few copies are in reach: {needed} of {voters} are needed")]
+    /// Not run: too few voters are reachable for the write quorum.
+    #[error("write quorum not available: {needed} of {voters} copies must be reachable")]
     NoQuorum {
-        /// The voters that are not in reach.
+        /// The unreachable voters.
         missing: Vec<NodeId>,
-        /// How many must be.
+        /// How many voters must be reachable.
         needed: usize,
-        /// How many there are.
+        /// The total number of voters.
         voters: usize,
     },
-    /// Done, and not to be done again; but fewer copies than the write quorum asks for held it when
-    /// the time was up.
-    #[error("committed as entry {}, but on fewer copies than the write quorum asks for", .at.index)]
+    /// Committed, but the write quorum was not confirmed in time. Must not be retried.
+    #[error("write was committed as entry {}, but on fewer copies than the write quorum requires", .at.index)]
     CommittedBelowQuorum {
-        /// As which entry.
+        /// The committed entry.
         at: Position,
     },
-    /// It may be done or not: whoever asked has to look.
-    #[error("whether it was done is not known: the owner changed before the answer")]
+    /// The write may or may not have been applied. The client has to check.
+    #[error(
+        "outcome unknown: the write may or may not have been applied (the owner changed or the \
+         request timed out)"
+    )]
     OutcomeUnknown,
-    /// Nothing ran: too much is waiting.
-    #[error("too many requests are waiting for this shard")]
+    /// Not run: a queue or table is full.
+    #[error("shard is busy: too many requests are queued")]
     Busy,
-    /// Nothing ran, for the time was up.
-    #[error("the time was up before it could run")]
+    /// Not run: the deadline passed first.
+    #[error("request timed out before it could run")]
     TimedOut,
-    /// There is no such database.
-    #[error("there is no database '{name}'; `quorate db list` lists them")]
+    /// The database does not exist.
+    #[error("database '{name}' does not exist; run `quorate db list` to see all databases")]
     UnknownDatabase {
-        /// As given.
+        /// The requested name.
         name: String,
     },
-    /// There is no such shard.
-    #[error("the database '{database}' has no shard '{shard}'")]
+    /// The shard does not exist.
+    #[error("database '{database}' has no shard '{shard}'")]
     UnknownShard {
         /// The database.
         database: String,
-        /// As given.
+        /// The requested shard name.
         shard: String,
     },
-    /// Nothing ran: the token is of a database or a shard that is not there any more.
+    /// Not run: the token belongs to a database or shard that no longer exists.
     #[error(
-        "StaleToken: the token is of another database or shard than '{database}' is now, made anew \
-         or dropped since: read without it"
+        "StaleToken: the token does not belong to the current database '{database}' (the database \
+         or shard was dropped or recreated); retry the read without the token"
     )]
     StaleToken {
-        /// The database that was asked.
+        /// The requested database.
         database: String,
     },
-    /// Nothing ran: the entry of the token is not in the shard's log, and never will be.
+    /// Not run: the token's entry is not in the shard's log and never will be.
     #[error(
-        "StaleToken: the log of the shard holds another entry than the token's at {}, or none: what \
-         its holder saw was given up when the cluster was recovered by hand, or is of another \
-         cluster: read without it",
+        "StaleToken: the shard's log does not contain the token's entry {} (it was discarded by a \
+         manual recovery, or belongs to another cluster); retry the read without the token",
         .at.index
     )]
     TokenOfAnotherHistory {
-        /// The entry that the token names.
+        /// The token's entry.
         at: Position,
     },
-    /// Nothing ran: this node's copy is not there, not whole, or cannot be opened.
-    #[error("the copy of the shard that would have to do it is of no use: {0}")]
+    /// Not run: this node's copy is missing, incomplete or cannot be opened.
+    #[error("shard is unavailable: {0}")]
     Unavailable(String),
-    /// Nothing has changed: another file is about to replace the shard's content.
-    #[error("the content of the shard is being replaced already: wait until that is done")]
+    /// Nothing changed: another restore of the shard is in progress.
+    #[error("a restore of this shard is already in progress; wait for it to finish")]
     Restoring,
-    /// Nothing ran now: the session is not known, or not any more. If the request had been sent before,
-    /// it may be done or not.
-    #[error("the session is not known any more: open another one")]
+    /// Not run: the session is unknown or has expired. An earlier attempt of the same request may
+    /// or may not have been applied.
+    #[error("session has expired or is unknown; open a new session")]
     SessionExpired,
-    /// Done before, when it was sent earlier; what it was answered was not kept.
-    #[error("it was done before, as entry {}, and its answer was not kept", .at.index)]
+    /// An earlier attempt was applied, but its response was not cached.
+    #[error("request was already applied as entry {}, but its response is no longer available", .at.index)]
     AlreadyDone {
-        /// As which entry.
+        /// The committed entry.
         at: Position,
     },
-    /// Nothing ran now: whoever has the session has said that it has the answer.
-    #[error("a request of this sequence was answered before, and its answer was let go of")]
-    Superseded,
-    /// Nothing has changed: the file did not come to as many copies as must hold it.
-    #[error("the file could not be given to enough servers, and nothing has changed: {0}")]
-    NotStaged(String),
-    /// The interactive transaction is not open any more, and nothing of it is left.
+    /// Not run: the client has already acknowledged the response for this sequence number.
     #[error(
-        "the interactive transaction is lost, and nothing of it was done: {reason}; begin another one"
+        "a request with this sequence number was already acknowledged, and its response was \
+         discarded"
+    )]
+    Superseded,
+    /// Nothing changed: the restore file did not reach enough copies.
+    #[error("restore file could not be staged on enough servers; no changes were made: {0}")]
+    NotStaged(String),
+    /// The interactive transaction has ended and was rolled back.
+    #[error(
+        "interactive transaction was aborted and rolled back: {reason}; begin a new transaction"
     )]
     TransactionLost {
-        /// What ended it.
+        /// Why it ended.
         reason: String,
     },
 }
 
 impl Reply {
-    /// Where the shard's log stood, if it says that something was done, or read.
+    /// The log position of the write or read, if the reply reports one.
     #[must_use]
     pub fn done_at(&self) -> Option<Position> {
         match self {
@@ -371,7 +379,8 @@ impl Reply {
         }
     }
 
-    /// Whether it says what became of a request in a session: [`ShardError::is_final`].
+    /// Whether the reply is the definitive outcome of a session request. See
+    /// [`ShardError::is_final`].
     #[must_use]
     pub fn is_final(&self) -> bool {
         match self {
@@ -386,7 +395,7 @@ impl Reply {
 }
 
 impl ShardError {
-    /// As which entry the request is done all the same, if it is.
+    /// The entry as which the request was committed despite this error, if any.
     #[must_use]
     pub fn done_at(&self) -> Option<Position> {
         match self {
@@ -395,8 +404,8 @@ impl ShardError {
         }
     }
 
-    /// Whether it says what became of a request in a session, however often that was sent; any other
-    /// says what became of it this time.
+    /// Whether this error is the definitive outcome of a session request across all its attempts.
+    /// Other errors describe only the current attempt.
     #[must_use]
     pub fn is_final(&self) -> bool {
         match self {
@@ -423,31 +432,32 @@ impl ShardError {
     }
 }
 
-/// A call to the engine of a copy.
+/// A call to the SQL engine of a copy.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Call {
-    /// Calls of an earlier opening count for nothing any more.
+    /// Incremented whenever the copy is opened or abandoned. Calls from earlier epochs are
+    /// obsolete.
     pub epoch: u64,
-    /// What to do.
+    /// The operation.
     pub what: CallKind,
 }
 
-/// What the engine is to do. All but queries are carried out one after the other, in order; queries
-/// run beside them. A hash takes its turn, and is then made beside them too.
+/// An engine operation. Calls run one at a time and in order, except that queries run concurrently
+/// with them. A hash starts in order and then also continues concurrently.
 #[derive(Clone, PartialEq, Debug)]
 pub enum CallKind {
-    /// Open the copy, closing it first if it is open. Whatever was open in it is undone.
+    /// Opens the copy. If it is already open it is closed first, which rolls back any open
+    /// transaction.
     Open {
-        /// Which directory it is in.
+        /// The copy's directory.
         generation: Generation,
-        /// Whether it is made: empty, and durable with the names that lead to it, before the answer.
-        /// What lies there was never whole and goes. Otherwise one that is not there is
-        /// [`Fault::Missing`].
+        /// Create an empty copy, replacing any incomplete files, and sync it and its directory
+        /// entries before responding. If false, a missing copy is reported as [`Fault::Missing`].
         create: bool,
     },
     /// [`crate::engine::Engine::execute`].
     Execute(Vec<Transaction>, SqlLimits),
-    /// [`crate::engine::Engine::begin`], with so much time from then on.
+    /// [`crate::engine::Engine::begin`], with a time limit that starts when the call runs.
     Begin(Rights, Duration),
     /// [`crate::engine::Engine::step`].
     Step(Transaction),
@@ -468,8 +478,8 @@ pub enum CallKind {
     QuerySnapshot(RequestId, SnapshotKey, Transaction),
     /// Releases a snapshot. There is no answer.
     CloseSnapshot(SnapshotKey),
-    /// The hash of the content as it stands when this call's turn has come, of one state, while later
-    /// calls are carried out.
+    /// Hashes the content as it is when this call is reached. Later calls run meanwhile and do not
+    /// affect the result.
     Hash(Mark, HashScope),
 }
 
@@ -481,10 +491,10 @@ impl CallKind {
     }
 }
 
-/// The answer to a call. After a [`Answer::Failed`] nothing more of its epoch is carried out.
+/// The engine's response to a call. After [`Answer::Failed`], no further call of that epoch runs.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Answer {
-    /// To [`CallKind::Open`]: the copy's position and its notes.
+    /// To [`CallKind::Open`]: the copy's position and metadata records.
     Opened(Position, Vec<Note>),
     /// To [`CallKind::Execute`] and [`CallKind::Finish`].
     Executed(Executed),
@@ -498,69 +508,70 @@ pub enum Answer {
     RolledBack,
     /// To [`CallKind::Apply`].
     Applied,
-    /// To [`CallKind::Sync`]: durable up to here.
+    /// To [`CallKind::Sync`]: the copy is durable up to this position.
     Synced(Position),
     /// To [`CallKind::Query`].
     Queried(RequestId, Result<(Position, Outcome), Fault>),
-    /// To [`CallKind::Hash`]; when it is ready, whatever else has been answered by then.
+    /// To [`CallKind::Hash`]. May arrive out of order.
     Hashed(Mark, Result<ContentHash, Fault>),
-    /// To any other: it failed, and so has all behind it.
+    /// To any other call: it failed, and later calls were not run.
     Failed(Fault),
 }
 
-/// How much a shard takes and how long it waits.
+/// Size limits and timeouts of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ShardLimits {
-    /// Requests that may wait to be run.
+    /// Maximum number of queued requests.
     pub queue_max: usize,
-    /// Transactions of one batch.
+    /// Maximum number of transactions in a batch.
     pub batch_max: usize,
-    /// How long a batch runs before it begins no further transaction: nobody in it is answered before all
-    /// have run.
+    /// A batch starts no further transaction after this time. Bounds latency, since no request is
+    /// answered until the whole batch has run.
     pub batch_time: Duration,
-    /// Effects handed to the engine in one call.
+    /// Maximum number of entries in one apply call.
     pub apply_max: usize,
-    /// Bytes of those effects; a single larger one goes alone.
+    /// Maximum bytes of effects in one apply call. A larger entry is applied on its own.
     pub apply_bytes_max: usize,
-    /// Engine calls that may be unanswered, queries apart.
+    /// Maximum number of engine calls in flight, excluding queries.
     pub calls_max: usize,
-    /// Queries that may be unanswered.
+    /// Maximum number of queries in flight.
     pub queries_max: usize,
-    /// Entries that the copy holds beyond what is durable in it before it is made durable.
+    /// Sync the copy once this many applied entries are not yet durable in it.
     pub sync_after: u64,
-    /// Bytes that were given to the copy beyond what is durable in it before it is made durable.
+    /// Sync the copy once this many bytes of effects are not yet durable in it.
     pub sync_after_bytes: u64,
-    /// So many of the newest bytes of the log are kept in any case, for those that come back; less where a node
-    /// has more than 64 shards, so that all of them keep no more than 4 GiB.
+    /// Bytes of recent log that are always retained for lagging peers. Reduced on a node with more
+    /// than 64 shards, so that their total stays within 4 GiB.
     pub retain_bytes: u64,
-    /// And what was appended within so long a time, up to `retain_bytes_max`.
+    /// Entries younger than this are also retained, up to `retain_bytes_max`.
     pub retain_age: Duration,
-    /// Beyond so many bytes the log keeps only what its own copy still needs, or a hold.
+    /// Beyond this many bytes, the log retains only entries that the local copy or a hold needs.
     pub retain_bytes_max: u64,
-    /// Holds at one time.
+    /// Maximum number of retention holds for snapshot transfers.
     pub holds_max: usize,
-    /// Sessions at one time.
+    /// Maximum number of sessions.
     pub sessions_max: usize,
-    /// How long a session lives that is not used, by the log's time.
+    /// How long an unused session lives, in log time.
     pub session_time_to_live: Duration,
-    /// Bytes of the answers that are kept of one session, so that they can be given again.
+    /// Maximum bytes of cached responses per session.
     pub session_bytes_max: usize,
-    /// How long an interactive transaction may be open: so long others wait for it.
+    /// How long an interactive transaction may stay open and block other writes.
     pub interactive_time: Duration,
-    /// How long nothing may be asked of it.
+    /// How long an interactive transaction may be idle.
     pub interactive_idle: Duration,
-    /// The first wait before a failed copy is opened again; doubles up to 64 times that.
+    /// Initial backoff before a failed copy is reopened. Doubles up to 64 times this value.
     pub reopen: Duration,
-    /// How long a leader whose copy cannot be written keeps the lead.
+    /// Grace period before a copy that cannot be written is reported as faulty. Its leader steps
+    /// down after twice this time. Also how long a new leader waits to hear from its peers.
     pub patience: Duration,
-    /// A copy that holds nothing is fetched whole if others hold at least so many entries: a file is
-    /// quicker than the log that made it.
+    /// An empty copy uses a full sync instead of log replay if its peers have at least this many
+    /// entries.
     pub blank_worth: u64,
-    /// Bytes of a chunk of a full copy; at most [`FileShape::CHUNK_MAX`].
+    /// Chunk size of a full sync in bytes, at most [`FileShape::CHUNK_MAX`].
     ///
     /// [`FileShape::CHUNK_MAX`]: crate::copies::FileShape::CHUNK_MAX
     pub chunk_bytes: u32,
-    /// The most bytes of one full copy that are fetched in a second; `None`: as many as come.
+    /// Rate limit for one full sync in bytes per second. `None` means unlimited.
     pub copy_rate_max: Option<u64>,
 }
 
@@ -594,15 +605,15 @@ impl Default for ShardLimits {
     }
 }
 
-/// What whoever asked is told when the entry is committed.
+/// The outcome to report to the client once the entry is committed.
 #[derive(Clone, Debug)]
 pub(super) enum Told {
-    /// It is done.
+    /// The transaction succeeded.
     Rows(Vec<Rows>),
-    /// A session is open, of those that the entry opened the one of this number.
+    /// A session was opened. The value is its number among the sessions opened by the entry.
     Session(u8),
-    /// It failed, and nothing of it is left.
+    /// The transaction failed and was rolled back.
     Sql(SqlError),
-    /// It was not run.
+    /// The request was not run.
     Refused(ShardError),
 }

@@ -1,4 +1,5 @@
-//! The content as a file: giving it to others, and taking another one in place of the own.
+//! The shard's side of a full sync: serving its copy to peers, and replacing it with a received
+//! one.
 
 use super::follow::Follow;
 use super::{CopyState, Shard};
@@ -8,46 +9,46 @@ use crate::ids::{Generation, Index, Term};
 use crate::marks::sometimes;
 use crate::raft::Snapshot;
 
-/// A copy that is to take the place of the live one.
+/// A new copy that is about to replace the live one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Swap {
     generation: Generation,
-    /// The batch that names it; `None` until it is handed out.
+    /// The storage batch that records the new generation. `None` until that batch is issued.
     recorded_by: Option<u64>,
 }
 
-/// Why a copy whose log is unreadable in part does not go on.
-const DAMAGED: &str = "part of its log is unreadable: this server must come back as another one \
-                       (`quorate start --new-identity`), or be recovered if nobody else has the \
-                       database (`quorate recover --help`)";
+/// The status of a copy whose log is partly unreadable.
+const DAMAGED: &str = "its log is partly unreadable: rejoin this server with a new identity (`quorate start \
+     --new-identity`), or recover it if no other server has the database (`quorate recover \
+     --help`)";
 
 impl Shard {
-    /// The live copy; `None` before the first is there.
+    /// The generation of the live copy, or `None` before the first copy is created.
     #[must_use]
     pub fn generation(&self) -> Option<Generation> {
         self.generation
     }
 
-    /// What the copy is called that comes after the live one.
+    /// The generation that the next copy will have.
     #[must_use]
     pub fn next_generation(&self) -> Generation {
         self.generation.unwrap_or(Generation(1)).next()
     }
 
-    /// Whether it holds nothing yet, neither of the log nor of the content.
+    /// Whether both the log and the copy are empty.
     #[must_use]
     pub fn is_blank(&self) -> bool {
         self.raft.last_index() == Index::ZERO && self.follow.position.index == Index::ZERO
     }
 
-    /// Whether the entries of the log are passed over for now, since a whole copy is to come.
+    /// Whether appended entries are being ignored because a full sync is expected.
     #[must_use]
     pub fn awaits_copy(&self) -> bool {
         self.awaits_copy
     }
 
-    /// A copy that holds nothing passes over the log for as long as a whole copy may be quicker. What
-    /// it passes over it does not acknowledge: it is as if it had not come.
+    /// Makes an empty copy ignore appended entries while a full sync may be faster. Ignored entries
+    /// are not acknowledged, as if they had been lost.
     pub fn await_copy(&mut self, awaits: bool) {
         self.awaits_copy = awaits && self.is_blank();
     }
@@ -58,12 +59,13 @@ impl Shard {
         self.copy == CopyState::Open
     }
 
-    /// Whether the copy cannot go on from the log, or has not for too long: then a copy is needed that holds
-    /// at least the entry at this index.
+    /// If the copy cannot continue from the log, or has been failing for too long, returns the
+    /// minimum index that a replacement must contain.
     #[must_use]
     pub fn needs_copy(&self) -> Option<Index> {
         if self.raft.abstains() {
-            // Its log would begin anew behind it, and forget the rest of what it has promised.
+            // Installing a snapshot would reset the corrupt log and forget entries it has
+            // acknowledged.
             return None;
         }
         match &self.copy {
@@ -72,7 +74,7 @@ impl Shard {
                 let lacks = self.restore.at_least.max(self.leads_up_from());
                 Some(self.raft.wanted().unwrap_or_default().max(lacks))
             }
-            // Where only the copy survived a crash, and not the log, it may be ahead of what is wanted.
+            // If the copy survived a crash but the log did not, the copy may be ahead of `wanted`.
             _ => {
                 let wanted =
                     self.raft.wanted().or(self.failing.given_up(self.now).map(|_| Index::ZERO));
@@ -81,37 +83,37 @@ impl Shard {
         }
     }
 
-    /// What a copy must hold at least to take the place of this one, while this one is in order: all
-    /// that is in its file for certain, as it was opened or has been synced since.
+    /// The minimum index of a replacement for this copy while it is healthy: everything its file is
+    /// known to contain, as of opening or the last sync.
     #[must_use]
     pub fn least_successor(&self) -> Index {
         let Follow { synced, opened, .. } = &self.follow;
         synced.index.max(opened.index).max(self.leads_up_from())
     }
 
-    /// The first entry from which this node can bring a copy up: where its log begins, or else where the
-    /// content was last replaced by that of a file, which is gone since.
+    /// The earliest index from which this node can bring a copy up to date by replay: the log's
+    /// snapshot index or the last restore entry, whose staged file no longer exists.
     pub(super) fn leads_up_from(&self) -> Index {
         self.raft.snapshot().index.max(self.restore.done)
     }
 
-    /// How far the copy is in what is known to be committed; `None` while it is not open, or the log
-    /// does not know yet that what it holds is committed.
+    /// The copy's index, if it can be served to peers. `None` if the copy is not open, or the log
+    /// does not yet know that the copy's last entry is committed.
     #[must_use]
     pub fn serves_copies_of(&self) -> Option<Index> {
         let index = self.follow.position.index;
         (self.is_open() && index <= self.raft.commit()).then_some(index)
     }
 
-    /// The term of the last entry that is in the copy; `None` while it is not open, or the log does not
-    /// know that entry.
+    /// The term of the last applied entry. `None` if the copy is not open or the log lacks that
+    /// entry.
     #[must_use]
     pub fn applied_term(&self) -> Option<Term> {
         self.raft.term_at(self.follow.applied).filter(|_| self.is_open())
     }
 
-    /// What a log that begins behind the copy at `at` begins behind; `None` if this log does not
-    /// reach back so far, or not so far forward, or knows another entry there.
+    /// The Raft snapshot metadata for a copy at `at`. `None` if `at` is compacted or uncommitted,
+    /// or the log has a different entry there.
     #[must_use]
     pub fn base_at(&self, at: Position) -> Option<Snapshot> {
         let base = self.raft.snapshot().index;
@@ -123,12 +125,14 @@ impl Shard {
         Some(Snapshot { index: at.index, term, membership, data: bytes::Bytes::new() })
     }
 
-    /// A copy with the content at `base` lies whole and durable in `generation`. It becomes the live
-    /// one when the record that says so is durable. Whether it fits: not if this node could not bring it
-    /// up, or knows another entry there to be committed; then nothing has happened.
+    /// Installs the complete, durable copy in `generation`, whose content is at `base`. It becomes
+    /// live once the log record that names it is durable.
+    ///
+    /// Returns false and changes nothing if this node could not replay the log from `base`, or has
+    /// committed a different entry there.
     pub fn install(&mut self, now: crate::Time, generation: Generation, base: Snapshot) -> bool {
         self.now = now;
-        // A restored file is on its way to the same place.
+        // A restore is already installing its file as the same generation.
         !matches!(self.copy, CopyState::Placing(_)) && self.put_in_place(generation, base)
     }
 
@@ -147,7 +151,7 @@ impl Shard {
         self.follow.epoch += 1;
         self.abandon_orders();
         self.copy = CopyState::Swapping(Swap { generation, recorded_by: None });
-        // What was durable in the former copy need not be in this one: the log keeps the rest.
+        // The new copy may be older than the previous sync point, so the log must keep the rest.
         if self.follow.synced.index > at.index {
             self.follow.synced = at;
         }
@@ -159,14 +163,14 @@ impl Shard {
         true
     }
 
-    /// A batch of the log has been handed out: from then on the record is on its way.
+    /// Notes the storage batch that carries the record of the pending swap.
     pub(super) fn swap_is_written(&mut self, ticket: u64) {
         if let CopyState::Swapping(swap) = &mut self.copy {
             swap.recorded_by.get_or_insert(ticket);
         }
     }
 
-    /// Batches up to this one are durable.
+    /// Completes the pending swap if its record is in a batch up to `ticket`, which is now durable.
     pub(super) fn swap_is_durable(&mut self, ticket: u64) {
         if let CopyState::Swapping(Swap { generation, recorded_by: Some(by) }) = self.copy
             && by <= ticket
@@ -175,14 +179,14 @@ impl Shard {
         }
     }
 
-    /// The record says so: this copy is opened from here on, and the one before it may go.
+    /// Makes `generation` the live copy. The previous one may then be deleted.
     fn take_live(&mut self, generation: Generation) {
         self.generation = Some(generation);
         self.restore_is_recorded();
         self.copy = CopyState::Closed { until: self.now };
     }
 
-    /// Why the copy cannot go on, in words; `None` while it can.
+    /// Describes why the copy cannot make progress, or returns `None` if it can.
     #[must_use]
     pub fn lack(&self) -> Option<String> {
         if self.raft.abstains() {
@@ -190,16 +194,17 @@ impl Shard {
         }
         match (&self.copy, self.raft.wanted()) {
             (CopyState::Broken(fault), _) => Some(fault.to_string()),
-            (_, Some(index)) => Some(format!("the owner's log begins behind entry {index}")),
+            (_, Some(index)) => Some(format!("the owner's log is compacted up to entry {index}")),
             _ => {
-                let ails = self.ails().map(|fault| format!("it cannot be written: {fault}"));
+                let ails =
+                    self.ails().map(|fault| format!("writes to the copy are failing: {fault}"));
                 ails.or_else(|| self.failing.given_up(self.now).map(ToString::to_string))
             }
         }
     }
 
-    /// The copy was found to differ from the others, or damaged: it is of no use until a full copy takes its
-    /// place. One that is just being replaced need not be distrusted: of its successor nothing was found.
+    /// Marks the copy as broken because it diverged or is corrupt. It stays unusable until a full
+    /// sync replaces it. Ignored during a replacement, since the finding concerns the old copy.
     pub fn distrust(&mut self, fault: Fault) {
         if !matches!(self.copy, CopyState::Swapping(_) | CopyState::Placing(_)) {
             self.break_copy(fault);

@@ -1,4 +1,4 @@
-//! What an entry of a shard's log carries.
+//! Encoding of shard log entries. The first byte gives the kind of entry.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
@@ -7,27 +7,26 @@ use crate::ids::Term;
 
 /// The effects of a batch of transactions.
 const EFFECTS: u8 = 1;
-/// A position at which copies are compared; no content. The mark's term and number follow, both in
-/// eight bytes, the lowest first.
+/// A verification mark: its term and number, each a little-endian `u64`. Changes no content.
 const MARK: u8 = 2;
-/// The content is replaced by a staged file. The stage's term and number follow, as with a mark.
+/// A restore from a staged file: the stage's term and number, encoded like a mark.
 const RESTORE: u8 = 3;
-/// As [`EFFECTS`], and behind the kind what sessions have to remember: its length in four bytes, the
-/// lowest first, then that.
+/// Like [`EFFECTS`], but the effects are preceded by session records and their length, a
+/// little-endian `u32`.
 const SESSIONS: u8 = 4;
 
-/// What an entry says.
+/// A decoded log entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Content {
-    /// The effects of a batch of transactions, and what sessions have to remember of it.
+    /// The session records and effects of a batch of transactions.
     Effects(Records, Bytes),
     /// A position at which copies are compared.
     Mark(Mark),
-    /// The content becomes that of a staged file.
+    /// Replaces the content with a staged file.
     Restore(StageId),
 }
 
-/// Wraps the effects of a batch for the log, and what sessions have to remember of it.
+/// Encodes a batch's session records and effects.
 pub(super) fn encode(records: &Records, effects: &Bytes) -> Bytes {
     if records.is_empty() {
         let mut data = BytesMut::with_capacity(effects.len() + 1);
@@ -38,7 +37,8 @@ pub(super) fn encode(records: &Records, effects: &Bytes) -> Bytes {
     let records = postcard::to_allocvec(records);
     let records = records.unwrap_or_else(|e| unreachable!("records always encode: {e}"));
     let length = u32::try_from(records.len());
-    let length = length.unwrap_or_else(|_| unreachable!("the answers in an entry are bounded"));
+    let length =
+        length.unwrap_or_else(|_| unreachable!("the responses in an entry are bounded in size"));
     let mut data = BytesMut::with_capacity(effects.len() + records.len() + 5);
     data.put_u8(SESSIONS);
     data.put_u32_le(length);
@@ -47,7 +47,7 @@ pub(super) fn encode(records: &Records, effects: &Bytes) -> Bytes {
     data.freeze()
 }
 
-/// What stands behind the kind of an entry of a batch in sessions.
+/// Decodes the body of a [`SESSIONS`] entry.
 fn sessions(data: &Bytes) -> Option<Content> {
     let (length, rest) = data.split_first_chunk::<4>()?;
     let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;
@@ -57,12 +57,12 @@ fn sessions(data: &Bytes) -> Option<Content> {
     all.then(|| Content::Effects(records, data.slice(4 + length..)))
 }
 
-/// A mark for the log.
+/// Encodes a verification mark.
 pub(super) fn mark(mark: Mark) -> Bytes {
     named(MARK, mark.term, mark.number)
 }
 
-/// An entry that replaces the content by the staged file.
+/// Encodes a restore entry.
 pub(super) fn restore(stage: StageId) -> Bytes {
     named(RESTORE, stage.term, stage.number)
 }
@@ -82,7 +82,7 @@ fn name(rest: &[u8]) -> Option<(Term, u64)> {
     Some((Term(number_of(term)?), number_of(number)?))
 }
 
-/// What an entry says; `None` if a later version made it.
+/// Decodes an entry. Returns `None` for an unknown format, such as that of a newer version.
 pub(super) fn decode(data: &Bytes) -> Option<Content> {
     match data.first() {
         Some(&EFFECTS) => Some(Content::Effects(Records::default(), data.slice(1..))),
@@ -99,13 +99,13 @@ pub(super) fn decode(data: &Bytes) -> Option<Content> {
     }
 }
 
-/// Whether an entry is only a position at which copies are compared: none comes to stand there.
+/// Whether an entry is a verification mark. Marks never become a copy's position.
 #[must_use]
 pub fn is_mark(data: &Bytes) -> bool {
     matches!(decode(data), Some(Content::Mark(_)))
 }
 
-/// The effects in an entry; `None` if it is a mark, replaces all content, or a later version made it.
+/// The effects in an entry. `None` for a mark, a restore entry or an unknown format.
 #[must_use]
 pub fn effects(data: &Bytes) -> Option<Bytes> {
     match decode(data)? {
@@ -114,7 +114,7 @@ pub fn effects(data: &Bytes) -> Option<Bytes> {
     }
 }
 
-/// What an entry says of sessions; `None` if it says nothing.
+/// The session records in an entry, if it has any.
 #[must_use]
 pub fn records(data: &Bytes) -> Option<Records> {
     let says = data.first() == Some(&SESSIONS);
@@ -124,7 +124,7 @@ pub fn records(data: &Bytes) -> Option<Records> {
     }
 }
 
-/// The staged file that an entry makes the content, if it does.
+/// The staged file that an entry restores, if it is a restore entry.
 #[must_use]
 pub fn restores(data: &Bytes) -> Option<StageId> {
     match decode(data)? {
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_says_what_was_put_in_and_one_of_a_later_version_says_nothing() {
+    fn entries_round_trip_and_unknown_formats_decode_to_none() {
         let bytes = Bytes::from_static(b"changes");
         let none = Records::default();
         assert_eq!(
@@ -154,7 +154,7 @@ mod tests {
         );
         assert_eq!(records(&with), Some(some.clone()));
         assert_eq!(records(&encode(&none, &bytes)), None);
-        assert_eq!(decode(&with.slice(..6)), None, "it is cut off");
+        assert_eq!(decode(&with.slice(..6)), None, "a truncated entry must not decode");
         let put = Mark { term: Term(7), number: 1 << 40 };
         assert_eq!(decode(&mark(put)), Some(Content::Mark(put)));
         assert!(is_mark(&mark(put)) && !is_mark(&with));

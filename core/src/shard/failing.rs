@@ -1,9 +1,9 @@
-//! A copy whose calls fail: how long it is left alone, and when another one is to take its place.
+//! Backoff for a copy whose engine calls fail, and the decision to replace it.
 //!
-//! A disk that is full has room again some day. A file of which something can never be read or written does
-//! not get better by being opened again: nothing more comes into the copy, and the log keeps all that the copy
-//! lacks until the disk is full. So another copy is fetched, as for one that is damaged. Until that is whole
-//! this one is still opened again and again, for it may be the last.
+//! A full disk eventually recovers, but reopening does not fix a file with permanent I/O errors.
+//! Such a copy stops applying entries, and the log grows until the disk is full. So after a while
+//! it is replaced by a full sync, like a corrupt copy. Until that completes it is still reopened,
+//! because it may be the last copy.
 
 use std::time::Duration;
 
@@ -11,22 +11,22 @@ use super::{CopyState, Shard};
 use crate::engine::Fault;
 use crate::time::Time;
 
-/// A copy that could not go on for so long because of I/O errors is to be replaced.
+/// A copy that makes no progress for this long because of I/O errors is replaced.
 const REPLACED_AFTER: Duration = Duration::from_secs(30);
 
-/// A call has failed, and the copy has not gone on since.
+/// The state of a copy that has made no progress since an engine call failed.
 #[derive(Debug)]
 struct Failing {
-    /// Since when it fails for this kind of reason.
+    /// When this class of failure (I/O error or other) began.
     since: Time,
-    /// Why it failed last.
+    /// The most recent failure.
     fault: Fault,
-    /// How long it was left alone after that.
+    /// The most recent backoff delay.
     wait: Duration,
-    /// It could not be made durable. That it takes entries says nothing of that.
+    /// A sync failed. Only a successful sync clears this state; applying entries does not.
     syncing: bool,
-    /// It is to be replaced when it has failed for so long: twice as long after each copy that fails like the
-    /// one before, for then it may be the disk.
+    /// How long the copy may fail before it is replaced. Doubles with each replacement that also
+    /// fails, since the disk itself may be at fault.
     patience: Duration,
 }
 
@@ -37,8 +37,8 @@ pub(super) struct FailureBackoff {
 }
 
 impl FailureBackoff {
-    /// A call of the engine has failed. Answers how long the copy is left alone: twice as long each time, also
-    /// where it can be opened and only what comes then fails.
+    /// Records a failed engine call and returns the backoff delay. The delay doubles each time,
+    /// even if the copy opens successfully in between.
     pub(super) fn note_failure(
         &mut self,
         now: Time,
@@ -63,12 +63,13 @@ impl FailureBackoff {
         failing.wait
     }
 
-    /// The copy has taken an entry, or was made durable.
+    /// Ends the backoff if the operation that succeeded (a sync or an apply) is the kind that
+    /// failed.
     pub(super) fn goes_on(&mut self, synced: bool) {
         self.failing.take_if(|failing| failing.syncing == synced);
     }
 
-    /// Another copy takes its place, of which nothing is known yet.
+    /// Restarts the backoff for a replacement copy.
     pub(super) fn fails_anew(&mut self, now: Time) {
         self.failing.take_if(|failing| !is_io(&failing.fault));
         if let Some(failing) = &mut self.failing {
@@ -77,7 +78,7 @@ impl FailureBackoff {
         }
     }
 
-    /// Why another copy is to take the place of this one, though it is opened again and again.
+    /// The I/O error that has persisted long enough for the copy to be replaced, if any.
     pub(super) fn given_up(&self, now: Time) -> Option<&Fault> {
         let failing = self.failing.as_ref().filter(|failing| is_io(&failing.fault))?;
         (now.since(failing.since) >= failing.patience).then_some(&failing.fault)
@@ -98,12 +99,12 @@ impl FailureBackoff {
 }
 
 impl Shard {
-    /// It is open, and there is nothing that it still has to take: nothing fails any more.
+    /// Whether no engine call is in flight and every committed entry has been submitted.
     pub(super) fn is_at_rest(&self) -> bool {
         self.follow.orders.is_empty() && self.follow.next > self.raft.commit()
     }
 
-    /// Whether its calls fail, so that it may not be open when somebody looks.
+    /// Whether the copy's engine calls are failing, so that it may be closed at any moment.
     #[must_use]
     pub fn is_failing(&self) -> bool {
         self.failing.is_active()

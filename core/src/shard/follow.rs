@@ -1,4 +1,4 @@
-//! Committed entries on their way into the copy, and the copy's opening and failing.
+//! Applies committed entries to the copy, and handles opening the copy and engine failures.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -15,80 +15,88 @@ use crate::marks::sometimes;
 use crate::raft::{Entry, Payload, Unreadable};
 use crate::time::Time;
 
-/// How long a follower may keep back what is committed, so that the next entries are applied together
-/// with it: one transaction of the engine then serves several. Nobody who writes waits for it, and a
-/// read that waits for an entry ends it.
+/// How long a follower may delay committed entries in order to apply several in one SQLite
+/// transaction. Writers do not wait for this, and a waiting read ends the delay.
 const APPLIED_WITHIN: Duration = Duration::from_millis(5);
-/// How many entries it keeps back at most.
+/// A follower stops delaying once this many committed entries are waiting.
 const HELD_BACK_MAX: u64 = 64;
 
-/// A call to the engine that has not been answered.
+/// An engine call in flight.
 #[derive(Debug)]
 pub(super) enum Order {
-    /// To open.
     Open,
-    /// To run transactions, in this term, at this time of the log. None: whoever asked was told that they
-    /// are not done.
-    Execute { writes: Vec<Write>, term: Term, time: u64 },
-    /// To begin an interactive transaction.
+    /// Runs `writes` in `term` at log time `time`. `writes` is emptied if the requests have been
+    /// failed in the meantime.
+    Execute {
+        writes: Vec<Write>,
+        term: Term,
+        time: u64,
+    },
+    /// Begins an interactive transaction.
     Begin(TransactionId),
-    /// To run a step of it.
+    /// Runs a step of an interactive transaction.
     Step(TransactionId, RequestId),
-    /// To commit what is open, which is told already: its entry is committed in the log.
-    Commit { at: Position },
-    /// To apply entries.
-    Apply { at: Position, through: Index },
-    /// To undo what is open.
+    /// Commits the open SQLite transaction, whose entry is already committed in the log.
+    Commit {
+        at: Position,
+    },
+    /// Applies committed entries.
+    Apply {
+        at: Position,
+        through: Index,
+    },
+    /// Rolls back the open SQLite transaction.
     Rollback,
-    /// To make durable.
+    /// Makes the copy durable.
     Sync,
 }
 
-/// How far the copy is.
+/// The copy's progress through the log.
 #[derive(Debug, Default)]
 pub(super) struct Follow {
-    /// Counts the openings.
+    /// Incremented whenever the copy is opened or abandoned, to discard stale engine responses.
     pub epoch: u64,
-    /// Unanswered calls, oldest first.
+    /// Engine calls in flight, oldest first.
     pub orders: VecDeque<Order>,
-    /// When the engine last carried out a call, or had none.
+    /// When the engine last completed a call or was idle.
     pub answered: Time,
-    /// It has not for too long, at an owner.
+    /// The engine of this owner has not responded for too long.
     pub silent: bool,
-    /// It has applied something for long: another is the better owner before this entry is applied too.
+    /// Set when an apply call is slow. Another server is a better owner until this index is
+    /// applied.
     pub busy: Option<Index>,
-    /// The next entry that the engine has not been told of.
+    /// The next entry to submit to the engine.
     pub next: Index,
-    /// The last content that is committed in the copy.
+    /// The last entry with content that is committed in the copy.
     pub position: Position,
-    /// The copy says of which shard it is, or has been told.
+    /// The copy contains its identity record, or the record has been submitted.
     pub named: bool,
-    /// Every entry up to here is in the copy.
+    /// Every entry up to this index is applied.
     pub applied: Index,
-    /// The last entry of which a writer was told here that it is done. It may not be in the copy yet:
-    /// whoever reads here waits for it.
+    /// The last entry that this node acknowledged to a client. It may not be applied yet, so local
+    /// reads wait for it.
     pub told: Index,
-    /// Durable in the copy.
+    /// The last position that is durable in the copy.
     pub synced: Position,
-    /// Bytes of effects that were given to the copy since it was last asked to become durable.
+    /// Bytes of effects submitted since the last sync was requested.
     pub unsynced_bytes: u64,
-    /// When entries were last given to the engine.
+    /// When entries were last submitted to the engine.
     given: Time,
-    /// Committed entries wait for others to be applied with.
+    /// Committed entries are being delayed so that they can be applied together.
     held_back: bool,
-    /// What the copy held when it was opened.
+    /// The copy's position when it was opened.
     pub opened: Position,
-    /// Entries that are not in memory, read back from the disk.
+    /// Entries read back from disk because they are no longer in memory.
     fetched: VecDeque<Entry>,
 }
 
 impl Follow {
-    /// When what is committed is given to the engine at the latest, if some of it waits for that.
+    /// When delayed entries must be submitted, if there are any.
     pub(super) fn due(&self) -> Option<Time> {
         self.held_back.then(|| self.given + APPLIED_WITHIN)
     }
 
-    /// The last entry that the copy holds when it has carried out what it was asked for.
+    /// The copy's index once all calls in flight have completed.
     fn given_to(&self) -> Index {
         let given = self.orders.iter().rev().find_map(|order| match order {
             Order::Commit { at } | Order::Apply { at, .. } => Some(at.index),
@@ -101,8 +109,8 @@ impl Follow {
         self.orders.iter().any(|order| matches!(order, Order::Execute { .. }))
     }
 
-    /// Whether something runs that a hand-over waits for: an interactive transaction that is being finished,
-    /// or what the next owner would have to begin anew after a long time.
+    /// Whether a leadership transfer should wait for the executing batch: it commits an interactive
+    /// transaction, or contains a long statement that the next owner would have to restart.
     pub(super) fn holds_up_a_hand_over(&self) -> bool {
         let holds_up = |write: &Write| {
             matches!(write.delivery, Delivery::Finishes(..)) || write.transaction.is_indivisible()
@@ -123,21 +131,22 @@ impl Shard {
         let create = self.generation.is_none();
         let base = self.raft.snapshot().index;
         if create && base > Index::ZERO {
-            let reason = format!("the log begins behind entry {base}, and there is no copy yet");
+            let reason =
+                format!("the log is compacted up to entry {base}, and there is no copy yet");
             self.break_copy(Fault::Missing(reason));
             return;
         }
         self.copy = CopyState::Opening;
         self.follow.epoch += 1;
         self.follow.orders.push_back(Order::Open);
-        // Only while the log holds everything is a copy made from nothing.
+        // An empty copy is created only if the log is complete (checked above).
         let generation = self.generation.unwrap_or(Generation(1));
         self.call(CallKind::Open { generation, create });
     }
 
     pub(super) fn on_opened(&mut self, position: Position, notes: &[Note]) {
         if !matches!(self.follow.orders.pop_front(), Some(Order::Open)) {
-            unreachable!("calls are answered in order");
+            unreachable!("engine responses arrive in call order");
         }
         if self.generation.is_none() {
             self.generation = Some(Generation(1));
@@ -148,25 +157,28 @@ impl Shard {
             && other != name
         {
             sometimes!(CopyDiverged);
-            self.break_copy(Fault::Foreign(format!("it holds {other}, and should hold {name}")));
+            self.break_copy(Fault::Foreign(format!("found {other}, expected {name}")));
             return;
         }
         self.follow.named = named.is_some();
         let (index, base) = (position.index, self.raft.snapshot().index);
         if index < base {
-            let reason = format!("it ends at entry {index}, the log begins behind {base}");
+            let reason = format!(
+                "the copy ends at entry {index}, but the log is compacted up to entry {base}"
+            );
             self.break_copy(Fault::Conflict { at: position, reason });
             return;
         }
         let last = self.raft.last_index();
         let alone = self.raft.membership().voters().into_iter().eq([self.raft.node()]);
         if index > last && alone && !self.raft.abstains() {
-            // Nobody else can give what the log lacks, and new entries would take the places of those. No copy
-            // that holds less takes its place.
+            // No peer can supply the missing entries, and new entries would reuse their indexes.
+            // Also prevent an older copy from replacing this one.
             self.restore.at_least = index;
             let reason = format!(
-                "the log ends at entry {last}, before it: was the directory copied while it was in use? \
-                 `quorate recover --help` says how to go on with what the copies hold"
+                "the copy is ahead of the log, which ends at entry {last}; the data directory may \
+                 have been copied while in use. See `quorate recover --help` to continue from the \
+                 copies"
             );
             self.break_copy(Fault::Conflict { at: position, reason });
             return;
@@ -176,7 +188,7 @@ impl Shard {
         match Sessions::load(if lost { &[] } else { notes }) {
             Some(sessions) => self.sessions = sessions,
             None => {
-                let reason = "its sessions were written by a later version".to_owned();
+                let reason = "its session records were written by a newer version".to_owned();
                 self.break_copy(Fault::Unreadable { at: position, reason });
                 return;
             }
@@ -185,8 +197,8 @@ impl Shard {
         self.open_since = self.now;
         let follow = &mut self.follow;
         (follow.position, follow.opened) = (position, position);
-        // What it holds may stand in the system's memory only. Durable is what was once said to be,
-        // and what the log has let go of, for it did so only when that was durable.
+        // The opened content may exist only in the page cache. Count as durable only what was
+        // synced earlier, including compacted entries: compaction never passes the sync point.
         let base = self.raft.snapshot();
         if follow.synced.index < base.index {
             follow.synced = Position { index: base.index, term: base.term };
@@ -196,7 +208,7 @@ impl Shard {
         }
         follow.applied = index;
         self.raft.learn_committed(index, position.term);
-        // The log may still lack what the copy holds: it is compared when it comes.
+        // The copy may be ahead of the log. Its last entry is then checked once the log has it.
         let follow = &mut self.follow;
         follow.next = index.min(self.raft.commit()).next();
         if let Some(term) = self.term_of(index).filter(|term| *term != position.term) {
@@ -204,27 +216,27 @@ impl Shard {
         }
     }
 
-    /// The term of a *committed* entry, or of the entry that the log begins behind.
+    /// The term of a *committed* entry, or of the log's snapshot index.
     pub(super) fn term_of(&self, index: Index) -> Option<Term> {
         self.raft.term_at(index).filter(|_| index <= self.raft.commit())
     }
 
-    /// The copy says that it holds the entry at `position`, and the log holds another one there.
+    /// Marks the copy as broken because the log has a different entry at the copy's `position`.
     fn diverged(&mut self, position: Position, term: Term) {
         sometimes!(CopyDiverged);
-        let reason = format!("the log has an entry of term {term} there");
+        let reason = format!("the log has an entry of term {term} at this index");
         self.break_copy(Fault::Conflict { at: position, reason });
     }
 
-    /// Tells the engine of what has been committed.
+    /// Submits newly committed entries to the engine.
     pub(super) fn follow_log(&mut self) {
         if self.copy == CopyState::Open {
             let Position { index, term } = self.follow.position;
             self.raft.learn_committed(index, term);
         }
         self.raft.pass_committed();
-        // The log's own part of what a peer sent instead of entries is its business; the copy is
-        // behind it until it is replaced.
+        // Discard any snapshot that Raft restored. It affects only the log; the copy lags until a
+        // full sync replaces it.
         self.raft.take_restored();
         self.take_fetched();
         self.follow.held_back = self.holds_back();
@@ -248,8 +260,8 @@ impl Shard {
         }
     }
 
-    /// What changes no content needs no engine: a batch may run for long, and who reads waits for all that is
-    /// committed.
+    /// Skips entries without content, which need no engine call. Otherwise reads, which wait for
+    /// the commit index, would be blocked by a long-running batch.
     fn pass_over_contentless(&mut self) {
         while self.follow.next <= self.raft.commit()
             && let Some(entry) = self.raft.entry(self.follow.next)
@@ -259,8 +271,7 @@ impl Shard {
         }
     }
 
-    /// Whether what is committed waits for more: an owner gives it at once, and so does everybody for
-    /// whoever waits to read it.
+    /// Whether to delay committed entries for batching. Never on the leader, or while a read waits.
     fn holds_back(&self) -> bool {
         let some = self.follow.next <= self.raft.commit();
         let many = self.follow.next.0 + HELD_BACK_MAX <= self.raft.commit().0;
@@ -268,9 +279,9 @@ impl Shard {
         some && !many && early && !self.raft.is_leader() && !self.reads.any()
     }
 
-    /// What is durable in the copy need not be kept in the log. It is asked for right behind what was given
-    /// last, and never while a transaction is open: only before the next one begins can SQLite use its WAL
-    /// from the beginning again.
+    /// Requests a sync if one is due, which allows the log to be compacted. The sync directly
+    /// follows the last submitted call and never runs inside a transaction, because SQLite can
+    /// restart its WAL only before the next transaction begins.
     fn sync_if_due(&mut self) {
         if self.writer.open.is_some() || self.writer.interactive.is_some() || self.follow.executes()
         {
@@ -289,13 +300,13 @@ impl Shard {
         }
     }
 
-    /// What was read back from the disk for the copy.
+    /// Collects entries that were read back from disk.
     fn take_fetched(&mut self) {
         match self.raft.take_fetched() {
             Some(Ok(entries)) => self.follow.fetched = entries.into(),
             Some(Err(Unreadable { index })) if self.copy == CopyState::Open => {
                 let at = Position { index, term: self.raft.term_at(index).unwrap_or_default() };
-                let reason = "it cannot be read from the disk".to_owned();
+                let reason = "the entry cannot be read from disk".to_owned();
                 self.restore.at_least = index;
                 self.break_copy(Fault::Unreadable { at, reason });
             }
@@ -319,7 +330,8 @@ impl Shard {
         Some(first.payload.clone())
     }
 
-    /// Gives the engine the next entry, or as many as go together. False: it is being read back.
+    /// Submits the next entry or group of entries. Returns false if the caller must stop, because
+    /// an entry is being read from disk or a restore entry was reached.
     fn give_next(&mut self) -> bool {
         let mut apply: Vec<Effect> = Vec::new();
         let mut noted = BTreeMap::new();
@@ -330,7 +342,7 @@ impl Shard {
             let base = self.raft.snapshot().index;
             let Some(term) = self.raft.term_at(index).filter(|_| index > base) else {
                 let at = self.follow.position;
-                let reason = format!("entry {index} is not in the log any more");
+                let reason = format!("entry {index} is no longer in the log");
                 self.break_copy(Fault::Conflict { at, reason });
                 return true;
             };
@@ -361,7 +373,7 @@ impl Shard {
             };
             let (records, effects) = match entry::decode(&data) {
                 Some(Content::Effects(records, effects)) => (records, effects),
-                // What was gathered stands before it.
+                // Apply the entries collected so far first.
                 Some(Content::Mark(_) | Content::Restore(_)) if !apply.is_empty() => break,
                 Some(Content::Restore(stage)) => {
                     self.come_to_restore(at, stage);
@@ -373,7 +385,7 @@ impl Shard {
                     continue;
                 }
                 None => {
-                    let reason = "it was made by a later version".to_owned();
+                    let reason = "the entry was written by a newer version".to_owned();
                     self.break_copy(Fault::Unreadable { at, reason });
                     return true;
                 }
@@ -382,7 +394,7 @@ impl Shard {
             if !apply.is_empty() && (full || self.recovery.starts_batch(index)) {
                 break;
             }
-            // Another entry in its place: what is open will never be one.
+            // A different entry was committed, so the open batch must be rolled back.
             self.undo_open();
             bytes += effects.len();
             self.follow.unsynced_bytes += effects.len() as u64;
@@ -402,8 +414,8 @@ impl Shard {
         here
     }
 
-    /// The entry of what is open is committed in the log: that decides, and everybody is told. Should
-    /// the copy fail to commit it now, it is opened again and gets the entry from the log.
+    /// Commits the open batch in SQLite and acknowledges it. The Raft commit is what counts: if the
+    /// SQLite commit fails, the copy is reopened and applies the entry from the log.
     fn commit_open(&mut self) {
         let Some(batch) = self.writer.open.take() else { return };
         self.follow.unsynced_bytes += batch.bytes;
@@ -422,15 +434,15 @@ impl Shard {
         self.committed(batch);
     }
 
-    /// What is noted with the next entry that the copy is given, and of which shard it is, if it does
-    /// not say so yet.
+    /// The metadata records to write with the next entry, plus the copy's identity if it is
+    /// missing.
     fn notes(&mut self, noted: BTreeMap<u64, Bytes>) -> Vec<Note> {
         let unnamed = !std::mem::replace(&mut self.follow.named, true);
         let name = self.name.as_ref().filter(|_| unnamed).map(Name::note);
         name.into_iter().chain(noted.into_iter().map(|(key, value)| Note { key, value })).collect()
     }
 
-    /// A commit, an application or an undoing is done.
+    /// Handles a completed commit, apply or rollback.
     pub(super) fn on_carried_out(&mut self) {
         match self.follow.orders.pop_front() {
             Some(Order::Commit { at }) => {
@@ -442,21 +454,21 @@ impl Shard {
                 self.ails = None;
             }
             Some(Order::Rollback) => return,
-            _ => unreachable!("calls are answered in order"),
+            _ => unreachable!("engine responses arrive in call order"),
         }
         self.failing.goes_on(false);
     }
 
     pub(super) fn on_synced(&mut self, position: Position) {
         if !matches!(self.follow.orders.pop_front(), Some(Order::Sync)) {
-            unreachable!("calls are answered in order");
+            unreachable!("engine responses arrive in call order");
         }
         self.follow.synced = position;
         self.failing.goes_on(true);
     }
 
-    /// The engine gave up: nothing that it was asked for since is done, except perhaps the commit
-    /// that failed, and that will show when it is opened again.
+    /// Handles an engine failure. No later call was run. A failed commit may still have taken
+    /// effect, which the position reveals when the copy is reopened.
     pub(super) fn on_failed(&mut self, fault: Fault) {
         let syncing = matches!(self.follow.orders.front(), Some(Order::Sync));
         let wait = self.failing.note_failure(self.now, &fault, syncing, self.limits.reopen);
@@ -487,15 +499,15 @@ impl Shard {
         self.copy = CopyState::Broken(fault);
     }
 
-    /// What was asked for and will not be answered: batches wait for what becomes of their entries,
-    /// and what was not appended is run again.
+    /// Drops all calls in flight. Appended batches wait for their entries to be resolved, and
+    /// writes that were not appended are requeued.
     pub(super) fn abandon_orders(&mut self) {
         self.follow.fetched.clear();
-        self.forget_interactive("the owner had to open its copy again");
+        self.forget_interactive("the owner had to reopen its copy");
         for order in std::mem::take(&mut self.follow.orders) {
             match order {
                 Order::Execute { writes, .. } => self.requeue(writes),
-                // What was to be committed is told, and comes from the log.
+                // A pending commit is already in the log and will be applied from there.
                 Order::Open
                 | Order::Begin(_)
                 | Order::Step(..)

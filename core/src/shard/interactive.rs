@@ -1,22 +1,21 @@
-//! Interactive transactions: those that run step by step, because what comes next depends on what was
-//! found.
+//! Interactive transactions, whose statements arrive in several requests.
 //!
-//! One is a batch of its own: open in the owner's engine from its beginning on, and what it has changed
-//! becomes one entry of the log when it is finished. What must hold:
+//! An interactive transaction is a batch of its own. It stays open in the owner's engine, and its
+//! changes become one log entry when it is finished. Invariants:
 //!
-//! * While it is open no other transaction runs. So its time is bounded, and so is the time in which
-//!   nothing is asked of it; and those who waited for it go before the next one is begun.
-//! * It never outlives the term in which it was begun, nor the opening of the copy. Whatever ends it
-//!   before its end undoes it as a whole, and its next call is told what that was.
-//! * What is known of one that is gone is never a reason to run it again. Finished in a session, it is
-//!   answered from there, by whatever owner.
-//! * For what would have it end, so that something else can happen: a hand-over that the configuration
-//!   asks for, and a restore, wait for it, and none is begun before they are done. A server that stops,
-//!   the end of the log (`seal`), and other rights than it began with end it at once.
+//! * No other write transaction runs while it is open. Its duration and idle time are therefore
+//!   limited, and queued writes run before the next interactive transaction begins.
+//! * It never outlives its Raft term or a reopening of the copy. An abort rolls it back entirely,
+//!   and its next request receives the reason.
+//! * A transaction that has ended is never run again. If it was finished within a session, any
+//!   owner answers retries from the session table.
+//! * A leadership transfer to the preferred owner and a restore wait for it, and block new ones.
+//!   Shutdown, sealing and a change of the owner's rights abort it immediately.
 //!
-//! A finish that has come to the engine ends it, whatever comes of that: if a deferred foreign key
-//! fails, nothing is left. (In SQLite a failing COMMIT leaves the transaction open. Here a finish may
-//! arrive twice, and the second would commit what was to be mended.)
+//! A finish that reaches the engine always ends the transaction: if a deferred foreign key fails,
+//! everything is rolled back. This differs from SQLite, where a failed COMMIT leaves the
+//! transaction open. Here a finish may be delivered twice, and the duplicate could commit while the
+//! client is still repairing the violation.
 
 use std::collections::VecDeque;
 
@@ -27,25 +26,25 @@ use crate::engine::{Outcome, Position, Rights, Stepped, Transaction};
 use crate::faults::{self, Fault};
 use crate::time::Time;
 
-/// Calls of one interactive transaction that may wait for the one before them.
+/// Maximum number of queued requests per interactive transaction.
 const WAITING_MAX: usize = 16;
-/// So many that have ended are remembered, with the reason.
+/// How many ended transactions are remembered, with their outcome.
 const ENDED_MAX: usize = 64;
 
 /// The next statements of an interactive transaction.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Step {
-    /// Whose answer it is.
+    /// The id under which the reply is returned.
     pub id: RequestId,
-    /// Of which.
+    /// The transaction to continue.
     pub of: TransactionId,
     /// The statements.
     pub transaction: Transaction,
-    /// When the asker gives up.
+    /// When the request times out.
     pub deadline: Time,
 }
 
-/// What waits for the call before it.
+/// A request queued behind the transaction's current engine call.
 #[derive(Debug)]
 enum Asked {
     Step(Step),
@@ -61,12 +60,11 @@ impl Asked {
     }
 }
 
-/// What the engine is at.
+/// The transaction's engine call in flight.
 #[derive(Debug)]
 enum Running {
-    /// Beginning it.
     Begin(Write),
-    /// A step, until when it is waited for.
+    /// A step and its deadline.
     Step(RequestId, Time),
 }
 
@@ -79,13 +77,13 @@ impl Running {
     }
 }
 
-/// The one that is open, or about to be.
+/// The interactive transaction that is open or being begun.
 #[derive(Debug)]
 pub(super) struct Interactive {
     id: TransactionId,
     rights: Rights,
     begun: Time,
-    /// Since when nothing was asked of it, if nothing is.
+    /// When the last request completed. Meaningful only while the transaction is idle.
     idle_since: Time,
     running: Option<Running>,
     waiting: VecDeque<Asked>,
@@ -96,25 +94,25 @@ impl Interactive {
         self.running.is_none() && self.waiting.is_empty()
     }
 
-    /// When the first of those who ask gives up.
+    /// The earliest deadline among its running and queued requests.
     fn first_deadline(&self) -> Option<Time> {
         let running = self.running.iter().map(Running::deadline);
         running.chain(self.waiting.iter().map(Asked::deadline)).min()
     }
 }
 
-/// What became of one that is not open any more.
+/// The outcome of a transaction that is no longer open.
 #[derive(Clone, Debug)]
 enum Ended {
-    /// Nothing is left of it.
+    /// Rolled back for this reason.
     Lost(String),
-    /// It is an entry, if that is committed; or it changed nothing.
+    /// Appended at this position but possibly uncommitted, or finished without changes.
     Finished(Position),
-    /// The engine is at it.
+    /// The engine is finishing it.
     Finishing,
 }
 
-/// Those that have ended of late, and how many there were.
+/// Recently ended transactions, and the counter for transaction numbers.
 #[derive(Debug, Default)]
 pub(super) struct Past {
     count: u64,
@@ -132,7 +130,8 @@ impl Past {
 }
 
 impl Shard {
-    /// The next statements of an interactive transaction. The answer comes from [`Shard::next_reply`].
+    /// Runs the next statements of an interactive transaction. See [`Shard::next_reply`] for the
+    /// reply.
     pub fn step(&mut self, now: Time, step: Step) {
         self.now = now;
         if self.is_led_elsewhere(step.of) {
@@ -151,7 +150,7 @@ impl Shard {
         self.drive();
     }
 
-    /// Undoes an interactive transaction. That it is gone is an answer too.
+    /// Rolls back an interactive transaction. Succeeds even if it has already ended.
     pub fn abandon(&mut self, now: Time, id: RequestId, of: TransactionId) {
         self.now = now;
         if self.is_led_elsewhere(of) {
@@ -159,28 +158,28 @@ impl Shard {
             self.fail(id, error);
         } else {
             if self.writer.interactive.as_ref().is_some_and(|open| open.id == of) {
-                self.end_interactive("it was abandoned");
+                self.end_interactive("the client rolled it back");
             }
             self.reply(id, Reply::Done { at: self.follow.position, rows: Vec::new() });
         }
         self.drive();
     }
 
-    /// Whether its term is over, as far as this replica knows: then it is open nowhere where it could be
-    /// finished.
+    /// Whether the transaction's term has ended, in which case no node can still commit it.
     #[must_use]
     pub fn is_over(&self, of: TransactionId) -> bool {
         of.term < self.raft.term()
     }
 
-    /// Whether another one has to be asked. Of a later term than this replica knows another leads by now,
-    /// even if this one has not heard of it, and takes itself for the leader.
+    /// Whether requests for the transaction must go to another node. A transaction from a later
+    /// term implies a newer leader, even if this replica still considers itself the leader.
     pub(super) fn is_led_elsewhere(&self, of: TransactionId) -> bool {
         of.term > self.raft.term() || (!self.raft.is_leader() && !self.is_over(of))
     }
 
-    /// Somebody finishes an interactive transaction. Whether that is taken up here: it is open, or
-    /// another one is, and then all that sessions could know of it is known.
+    /// Handles a finish request immediately if an interactive transaction is open: either it is
+    /// that transaction, or the session table is up to date and can answer. Otherwise returns
+    /// `write`.
     pub(super) fn finish_now(&mut self, write: Write) -> Option<Write> {
         let (Delivery::Finishes(of, _), Some(open)) =
             (write.delivery, &mut self.writer.interactive)
@@ -198,9 +197,10 @@ impl Shard {
         None
     }
 
-    /// Somebody finishes one that is not open. What its session knows is told; otherwise it is not done.
-    /// That holds also at an owner that was deposed and has not heard of it: it holds an entry of its own
-    /// term, and what its log lacks of earlier ones can never be committed behind that.
+    /// Answers a finish request for a transaction that is not open, from its session if possible.
+    ///
+    /// This is safe even on a deposed owner that has not noticed yet. It holds an entry of its own
+    /// term, so earlier entries missing from its log can never be committed after that entry.
     pub(super) fn finish_gone(&mut self, write: Write, of: TransactionId, time: u64) {
         if self.is_new(&write, time) {
             let error = self.gone(of);
@@ -208,25 +208,25 @@ impl Shard {
         }
     }
 
-    /// Why one that is not open cannot go on.
+    /// The error for a request to a transaction that is not open.
     #[must_use]
     pub fn gone(&self, of: TransactionId) -> ShardError {
         let known = self.writer.past.ended.iter().find(|(id, _)| *id == of);
         let reason = match known.map(|(_, ended)| ended) {
             Some(Ended::Finished(at)) => match self.term_of(at.index) {
                 Some(term) if term == at.term => return ShardError::AlreadyDone { at: *at },
-                Some(_) => "the owner has changed before it was committed",
+                Some(_) => "the shard's owner changed before the transaction committed",
                 None => return ShardError::OutcomeUnknown,
             },
             Some(Ended::Finishing) => return ShardError::OutcomeUnknown,
             Some(Ended::Lost(reason)) => reason,
-            None if self.is_over(of) => "the owner of the shard has changed since it was begun",
-            None => "the owner of the shard does not know it",
+            None if self.is_over(of) => "the shard's owner changed after the transaction began",
+            None => "the shard's owner does not know this transaction",
         };
         ShardError::TransactionLost { reason: reason.to_owned() }
     }
 
-    /// Begins the one that is first in the queue.
+    /// Begins an interactive transaction if one is at the head of the queue.
     pub(super) fn begin_next(&mut self) {
         let begins = |write: &Write| write.delivery == Delivery::Begins;
         if self.writer.hands_over || !self.writer.queue.front().is_some_and(begins) {
@@ -246,10 +246,9 @@ impl Shard {
         self.call(CallKind::Begin(rights, self.limits.interactive_time));
     }
 
-    /// The engine has it open.
     pub(super) fn on_begun(&mut self) {
         let Some(Order::Begin(id)) = self.follow.orders.pop_front() else {
-            unreachable!("calls are answered in order");
+            unreachable!("engine responses arrive in call order");
         };
         let now = self.now;
         let open = self.writer.interactive.as_mut().filter(|open| open.id == id);
@@ -261,20 +260,19 @@ impl Shard {
         }
     }
 
-    /// The engine has run a step.
     pub(super) fn on_stepped(&mut self, stepped: Stepped) {
         let Some(Order::Step(of, id)) = self.follow.orders.pop_front() else {
-            unreachable!("calls are answered in order");
+            unreachable!("engine responses arrive in call order");
         };
         let now = self.now;
-        // If it was ended meanwhile, whoever asked knows.
+        // If the transaction was aborted meanwhile, the request has already been answered.
         let Some(open) = self.writer.interactive.as_mut().filter(|open| open.id == of) else {
             return;
         };
         let Stepped { rows, error, lost } = stepped;
         let error = error.or(self.writer.schema_gate.take_error(id));
         match error {
-            Some(error) if lost => self.end_interactive(&format!("SQLite has undone it: {error}")),
+            Some(error) if lost => self.end_interactive(&format!("SQLite rolled it back: {error}")),
             error => {
                 (open.running, open.idle_since) = (None, now);
                 self.reply(id, Reply::Stepped { rows, error });
@@ -282,7 +280,7 @@ impl Shard {
         }
     }
 
-    /// Ends it if its time has come, or gives its next call to the engine.
+    /// Aborts the open transaction if necessary, or submits its next request to the engine.
     pub(super) fn drive_interactive(&mut self) {
         if let Some(reason) = self.why_over() {
             self.end_interactive(&reason);
@@ -305,7 +303,7 @@ impl Shard {
         }
     }
 
-    /// Its effects are to become an entry. If that cannot be now, it stays open.
+    /// Asks the engine for the transaction's effects. Without a write quorum it stays open.
     fn start_finish(&mut self, write: Write) {
         let now = self.now;
         if let Some(open) = &mut self.writer.interactive {
@@ -327,28 +325,28 @@ impl Shard {
         self.let_go(open);
     }
 
-    /// An interactive transaction was finished by the engine, and is told to the log at this position.
+    /// Records the outcome of interactive transactions that the engine finished at position `at`.
     pub(super) fn note_finished(&mut self, writes: &[Write], outcomes: &[Outcome], at: Position) {
         for (write, outcome) in writes.iter().zip(outcomes) {
             if let Delivery::Finishes(of, _) = write.delivery {
                 let ended = match outcome {
                     Ok(_) => Ended::Finished(at),
-                    Err(error) => Ended::Lost(format!("it failed at its end: {error}")),
+                    Err(error) => Ended::Lost(format!("the commit failed: {error}")),
                 };
                 self.writer.past.note(of, ended);
             }
         }
     }
 
-    /// What was to be finished was undone before it was in the log.
+    /// Records that a finishing transaction was rolled back before it was appended to the log.
     pub(super) fn note_undone(&mut self, write: &Write) {
         if let Delivery::Finishes(of, _) = write.delivery {
-            let reason = "it could not be put into the shard's log".to_owned();
+            let reason = "it could not be appended to the shard's log".to_owned();
             self.writer.past.note(of, Ended::Lost(reason));
         }
     }
 
-    /// When it is to be looked at.
+    /// The next deadline of the open transaction.
     pub(super) fn interactive_due(&self) -> Option<Time> {
         let open = self.writer.interactive.as_ref()?;
         let idle = open.is_idle().then(|| open.idle_since + self.limits.interactive_idle);
@@ -356,33 +354,35 @@ impl Shard {
         [idle, open.first_deadline()].into_iter().flatten().chain([whole]).min()
     }
 
-    /// Why it has to end now, if it has to.
+    /// Why the open transaction must be aborted now, if it must.
     fn why_over(&self) -> Option<String> {
         let (open, limits) = (self.writer.interactive.as_ref()?, &self.limits);
         if self.sealed {
-            return Some("the shard goes over to another cluster".to_owned());
+            return Some("the shard is being moved to another cluster".to_owned());
         }
         if self.raft.is_transferring() {
-            return Some("the shard is handed over to another server".to_owned());
+            return Some(
+                "ownership of the shard is being transferred to another server".to_owned(),
+            );
         }
         if open.rights != self.rights() {
-            return Some("the shard was given to another owner".to_owned());
+            return Some("the shard's static owner changed".to_owned());
         }
         if self.now >= open.begun + limits.interactive_time
             && !faults::active(Fault::InteractiveWithoutLimit)
         {
             let ms = limits.interactive_time.as_millis();
-            return Some(format!("it was open for {ms} ms, which is the limit"));
+            return Some(format!("it reached the time limit of {ms} ms"));
         }
         if open.is_idle() && self.now >= open.idle_since + limits.interactive_idle {
             let ms = limits.interactive_idle.as_millis();
-            return Some(format!("nothing was asked of it for {ms} ms, which is the limit"));
+            return Some(format!("it reached the idle limit of {ms} ms"));
         }
         let late = open.first_deadline().is_some_and(|deadline| self.now >= deadline);
-        late.then(|| "a call of it was not done within the time that it was given".to_owned())
+        late.then(|| "one of its requests timed out".to_owned())
     }
 
-    /// Undoes it, if there is one; whoever asks something of it is told.
+    /// Rolls back the open transaction, if any, and fails its requests.
     pub(super) fn end_interactive(&mut self, reason: &str) {
         if self.writer.interactive.is_some() {
             self.undo(true);
@@ -390,7 +390,7 @@ impl Shard {
         }
     }
 
-    /// The engine has undone it, or will, if there is one.
+    /// Drops the open transaction, if any. The engine has rolled it back or is about to.
     pub(super) fn forget_interactive(&mut self, reason: &str) {
         let Some(mut open) = self.writer.interactive.take() else { return };
         self.writer.past.note(open.id, Ended::Lost(reason.to_owned()));
@@ -398,7 +398,7 @@ impl Shard {
             Some(Running::Begin(write)) if self.now >= write.deadline => {
                 self.fail(write.id, ShardError::TimedOut);
             }
-            // Nothing ran: another one may be begun.
+            // No statement has run, so the begin can be retried.
             Some(Running::Begin(write)) => self.writer.queue.push_front(write),
             Some(Running::Step(id, _)) => {
                 let error = self.gone(open.id);
@@ -409,7 +409,8 @@ impl Shard {
         self.let_go(open);
     }
 
-    /// What still waits for it gets an answer, and those who waited beside it go first.
+    /// Fails or requeues the transaction's queued requests, and moves other writes ahead of new
+    /// interactive transactions.
     fn let_go(&mut self, open: Interactive) {
         for asked in open.waiting {
             match asked {
@@ -417,7 +418,7 @@ impl Shard {
                     let error = self.gone(open.id);
                     self.fail(step.id, error);
                 }
-                // Its session may know it.
+                // Its session may have a cached response.
                 Asked::Finish(write) => self.writer.queue.push_front(write),
             }
         }
@@ -425,7 +426,7 @@ impl Shard {
         queue.sort_by_key(|write| write.delivery == Delivery::Begins);
     }
 
-    /// On whose behalf this owner runs transactions.
+    /// The rights with which this leader runs transactions.
     pub(super) fn rights(&self) -> Rights {
         match self.terms.static_owner {
             Some(_) => Rights::Caretaker,

@@ -1,25 +1,17 @@
-//! One node's copy of one shard: a replica of the shard's log, and the engine that it drives.
+//! The state machine for one node's copy of one shard: a Raft replica and the SQL engine it drives.
 //!
-//! The leader of the log owns the shard: it alone runs transactions that write. (While a static owner
-//! is away another one leads as caretaker, and inserts nothing.) It runs them in
-//! batches, in one open transaction of its engine; the effects of a batch become an entry of the log;
-//! when that is committed, so is the open transaction, and everybody is answered. The other copies
-//! apply the entries. What must hold:
+//! The Raft leader owns the shard and is the only node that runs write transactions. (While a
+//! static owner is unreachable, another leader acts as a caretaker and rejects inserts.) The owner
+//! runs writes in batches, inside one open SQLite transaction. The effects of a batch become a log
+//! entry. When Raft commits that entry, the owner commits the SQLite transaction and replies. Other
+//! copies apply the entries. Invariants:
 //!
-//! * A transaction runs only on a copy that has applied every entry of its log, one of the owner's
-//!   own term among them.
-//! * What is open belongs to one entry of one term. A new term, or another entry in its place, undoes
-//!   it first.
-//! * Nobody is answered before the entry is committed, neither errors nor reads.
-//! * The engine may fail at every call: the copy is opened again and goes on from the position that
-//!   it says it has.
-//!
-//! Files: `api` what goes in and out · `entry` what an entry carries · `writer` batches and their
-//! entries · `follow` committed entries on their way into the copy · `failing` calls that fail · `copy`
-//! another file in its place · `interactive` transactions that run step by step · `name` of which shard a
-//! copy is · `answers` who is told what, and when · `reads` · `restore` content that is replaced by a
-//! file's · `retain` what the log keeps · `seal` the end of a log · `session` what is done once · `silence`
-//! an engine that does not answer · `verify` what the copy is at a mark.
+//! * A transaction runs only on a copy that has applied every entry in its log, including one from
+//!   the owner's current term.
+//! * An open SQLite transaction belongs to one entry of one term. It is rolled back if the term
+//!   changes or a different entry takes that index.
+//! * No request in a batch is answered before its entry is committed, not even an error or a read.
+//! * Any engine call may fail. The copy is then reopened and resumes from its stored position.
 
 mod answers;
 mod api;
@@ -71,25 +63,25 @@ use crate::raft::{
 use crate::storage::StorageOp;
 use crate::time::Time;
 
-/// How often waiting requests are looked through for those whose time is up.
+/// How often pending requests are checked for expired deadlines.
 const SWEEP: Duration = Duration::from_millis(50);
-/// How long after a hand-over that came to nothing the next is tried, or a rest for another copy.
+/// Minimum time between leadership transfer attempts, and between write pauses.
 const HANDOVER: Duration = Duration::from_secs(5);
 
-/// What the engine is believed to be.
+/// The state of the copy's engine, as known to the shard.
 #[derive(Clone, PartialEq, Debug)]
 enum CopyState {
-    /// To be opened at that time.
+    /// Will be opened at `until`.
     Closed { until: Time },
-    /// Asked to open.
+    /// The open call is in flight.
     Opening,
-    /// Takes calls.
+    /// Accepts calls.
     Open,
-    /// Opening it again would not help: it must be replaced.
+    /// Must be replaced; reopening would not help.
     Broken(Fault),
-    /// Another one takes its place, and is opened when the store names it.
+    /// Being replaced. The new copy is opened once the log record that names it is durable.
     Swapping(copy::Swap),
-    /// It has come to an entry that replaces its content, and the staged file is made ready.
+    /// A restore entry was reached, and its staged file is being installed.
     Placing(restore::Placing),
 }
 
@@ -101,13 +93,13 @@ pub struct Shard {
     terms: Terms,
     now: Time,
     copy: CopyState,
-    /// Nothing is run any more: see [`Shard::seal`].
+    /// No further writes are run. See [`Shard::seal`].
     sealed: bool,
-    /// Entries are passed over until a whole copy has come.
+    /// Appended entries are ignored until a full sync completes.
     awaits_copy: bool,
-    /// The live copy; `None` until the first is there.
+    /// The live copy's generation. `None` until the first copy is created.
     generation: Option<Generation>,
-    /// What its copies call themselves; `None`: nothing is known of it, and none is looked at.
+    /// The identity that the copy must have. `None` disables the check.
     name: Option<Name>,
     writer: writer::Writer,
     follow: follow::Follow,
@@ -120,30 +112,31 @@ pub struct Shard {
     verify: verify::Verify,
     calls: VecDeque<Call>,
     replies: VecDeque<(RequestId, Reply)>,
-    /// The term in which this replica last was seen to lead.
+    /// The term in which this replica leads, as of the last check.
     led: Option<Term>,
-    /// Since when it leads, or follows.
+    /// When this replica last gained or lost leadership.
     office_since: Time,
-    /// Since when it leads without a copy that it could write.
+    /// Since when this replica has been leading without a writable copy.
     lame: Option<Time>,
-    /// Since when no write of the copy has succeeded although it could be opened, and why.
+    /// Since when writes have been failing although the copy opens, and the latest fault.
     ails: Option<(Time, Fault)>,
-    /// Its last calls have failed.
+    /// Set while engine calls are failing.
     failing: failing::FailureBackoff,
-    /// Since when the copy is open, if it is.
+    /// When the copy was last opened.
     open_since: Time,
-    /// No hand-over before this.
+    /// The earliest time for the next leadership transfer.
     next_handover: Time,
-    /// Until then nothing more is run, for another copy to catch up.
+    /// Writes are paused until this time, so that another copy can catch up.
     rests: Time,
-    /// No such rest before this.
+    /// The earliest time for the next write pause.
     next_rest: Time,
     next_sweep: Option<Time>,
 }
 
 impl Shard {
-    /// A copy whose log is `raft`, and whose content is what the store names as `generation`, if
-    /// that calls itself `name` or nothing. Its first call is there at once: to open the engine.
+    /// Creates the shard from its Raft replica and the stored `generation` of its copy. If the copy
+    /// has an identity record, it must match `name`. The call to open the engine is queued
+    /// immediately.
     #[must_use]
     pub fn new(
         raft: Raft,
@@ -188,25 +181,25 @@ impl Shard {
         shard
     }
 
-    /// Its replica of the log.
+    /// The shard's Raft replica.
     #[must_use]
     pub fn log(&self) -> &Raft {
         &self.raft
     }
 
-    /// The last content that is committed in the copy, as far as the engine has confirmed it.
+    /// The last entry with content that the engine has committed in the copy.
     #[must_use]
     pub fn position(&self) -> Position {
         self.follow.position
     }
 
-    /// The last content that is durable in the copy: the log may forget what is not after it.
+    /// The last position that is durable in the copy. The log may be compacted up to it.
     #[must_use]
     pub fn synced(&self) -> Position {
         self.follow.synced
     }
 
-    /// Every entry of the log up to here is in the copy.
+    /// The index up to which every entry is applied.
     #[must_use]
     pub fn applied(&self) -> Index {
         self.follow.applied
@@ -218,13 +211,13 @@ impl Shard {
         self.catch_up.is_reached(self.applied())
     }
 
-    /// Whether the configuration says that the copy serves.
+    /// Whether the configuration marks the copy as `ONLINE`.
     #[must_use]
     pub fn is_online(&self) -> bool {
         self.terms.online
     }
 
-    /// Why the copy cannot be used again without being replaced.
+    /// The fault that makes the copy unusable until it is replaced, if any.
     #[must_use]
     pub fn broken(&self) -> Option<&Fault> {
         match &self.copy {
@@ -237,15 +230,15 @@ impl Shard {
         }
     }
 
-    /// Why the copy cannot be written, if that has been so for a while: it can be opened, and the next
-    /// write fails. A disk that is full does that.
+    /// The fault with which writes have been failing for at least the grace period, although the
+    /// copy can be opened. A full disk is the typical cause.
     #[must_use]
     pub fn ails(&self) -> Option<&Fault> {
         let (since, fault) = self.ails.as_ref()?;
         (self.now.since(*since) >= self.limits.patience).then_some(fault)
     }
 
-    /// Whether it runs transactions at the moment.
+    /// Whether this replica currently runs write transactions.
     #[must_use]
     pub fn is_owner(&self) -> bool {
         self.raft.is_settled_leader()
@@ -253,7 +246,7 @@ impl Shard {
             && self.copy == CopyState::Open
     }
 
-    /// What the configuration says of the shard has changed.
+    /// Updates the shard's policy after a configuration change.
     pub fn set_terms(&mut self, now: Time, terms: Terms) {
         self.now = now;
         self.terms = terms;
@@ -261,7 +254,7 @@ impl Shard {
         self.drive();
     }
 
-    /// A message of a peer's replica.
+    /// Handles a Raft message from a peer.
     pub fn receive(&mut self, now: Time, from: NodeId, message: Message) {
         let entries = matches!(&message.body, Body::Append { entries, .. } if !entries.is_empty());
         if entries && self.awaits_copy {
@@ -273,7 +266,7 @@ impl Shard {
         self.drive();
     }
 
-    /// A timer is due.
+    /// Handles an expired timer.
     pub fn tick(&mut self, now: Time) {
         self.now = now;
         if now >= self.raft.next_timeout() {
@@ -282,7 +275,7 @@ impl Shard {
         self.drive();
     }
 
-    /// When [`Shard::tick`] has something to do.
+    /// When [`Shard::tick`] must be called next.
     #[must_use]
     pub fn next_timeout(&self) -> Time {
         let mut due = self.raft.next_timeout();
@@ -294,7 +287,7 @@ impl Shard {
         parts.into_iter().flatten().fold(due, Time::min)
     }
 
-    /// A batch of the log is durable.
+    /// Reports that a storage batch of the log is durable.
     pub fn persisted(&mut self, now: Time, ticket: Ticket) {
         self.now = now;
         self.raft.persisted(now, ticket);
@@ -302,7 +295,7 @@ impl Shard {
         self.drive();
     }
 
-    /// A change of the log's membership.
+    /// Proposes a Raft membership change.
     ///
     /// # Errors
     /// [`ChangeError`]: nothing was appended.
@@ -313,64 +306,64 @@ impl Shard {
         done
     }
 
-    /// Hands the lead over: this node is about to stop.
+    /// Transfers leadership to `to` because this node is shutting down.
     pub fn hand_over(&mut self, now: Time, to: NodeId) {
         self.now = now;
-        self.end_interactive("the shard is handed over to another server");
-        // Refused if it does not vote: then the others elect somebody when this node is gone.
+        self.end_interactive("ownership of the shard is being transferred to another server");
+        // Fails if the target is not a voter. The peers then elect a leader after this node stops.
         let _ = self.raft.transfer(now, to);
         self.drive();
     }
 
-    /// Another copy lacks only what was written last, and may come online when it holds that too: nothing
-    /// more is run until `until`, or until [`Shard::go_on`]. Not every time, for whoever writes waits.
+    /// Pauses writes until `until` or [`Shard::go_on`], so that a nearly current copy can catch up
+    /// and come online. Rate-limited, because clients wait during the pause.
     pub fn rest(&mut self, now: Time, until: Time) {
         if now >= self.next_rest {
             (self.rests, self.next_rest) = (until, now + HANDOVER);
         }
     }
 
-    /// Whether it runs nothing, for another copy to catch up.
+    /// Whether writes are paused so that another copy can catch up.
     #[must_use]
     pub fn is_resting(&self, now: Time) -> bool {
         now < self.rests
     }
 
-    /// That copy has caught up.
+    /// Ends the write pause because the other copy has caught up.
     pub fn go_on(&mut self, now: Time) {
         self.now = now;
         self.rests = now;
         self.drive();
     }
 
-    /// No link to `peer` is left.
+    /// Reports that the last link to `peer` has closed.
     pub fn link_lost(&mut self, now: Time, peer: NodeId) {
         self.now = now;
         self.raft.link_lost(now, peer);
         self.drive();
     }
 
-    /// `peer` runs anew, and may hold less of the log than it did.
+    /// Reports that `peer` has restarted and may have lost the end of its log.
     pub fn restarted(&mut self, peer: NodeId) {
         self.raft.restarted(peer);
     }
 
-    /// A link to `peer` is open.
+    /// Reports that a link to `peer` has opened.
     pub fn link_open(&mut self, now: Time, peer: NodeId) {
         self.now = now;
         self.raft.link_open(now, peer);
         self.drive();
     }
 
-    /// The process was paused.
+    /// Reports that this process was suspended.
     pub fn paused(&mut self, now: Time) {
         self.now = now;
         self.raft.paused(now);
         self.drive();
     }
 
-    /// The engine has answered a call. Calls but queries and hashes are answered in order, each once,
-    /// until one has failed; queries are answered each once, hashes at most.
+    /// Handles an engine response. Calls are answered once each and in order until one fails.
+    /// Queries (answered exactly once) and hashes (at most once) may arrive out of order.
     pub fn answer(&mut self, now: Time, epoch: u64, answer: Answer) {
         self.now = now;
         if epoch == self.follow.epoch && !matches!(answer, Answer::Queried(..) | Answer::Hashed(..))
@@ -399,36 +392,36 @@ impl Shard {
         self.drive();
     }
 
-    /// Sends what has come together. Call once after everything that happened at one time.
+    /// Sends buffered messages. Call once after each round of events.
     pub fn flush(&mut self, now: Time) {
         self.raft.flush(now);
     }
 
-    /// The next batch of the log that must become durable.
+    /// The next storage batch to persist.
     pub fn take_batch(&mut self, now: Time) -> Option<(Ticket, Vec<StorageOp>)> {
         let batch = self.raft.take_batch(now)?;
         self.swap_is_written(batch.0.sequence);
         Some(batch)
     }
 
-    /// The next message that may leave.
+    /// The next Raft message that is ready to send.
     pub fn next_message(&mut self) -> Option<(NodeId, Message)> {
         self.raft.next_message()
     }
 
-    /// The next entries that are wanted from the log on the disk; [`Shard::log_read`] is the answer.
+    /// The next request to read log entries from disk. Report the result with [`Shard::log_read`].
     pub fn next_read(&mut self) -> Option<LogRead> {
         self.raft.next_read()
     }
 
-    /// Entries were read from the log on the disk, or one of them cannot be.
+    /// Reports the result of a log read.
     pub fn log_read(&mut self, now: Time, id: ReadId, result: Result<Vec<Entry>, Unreadable>) {
         self.now = now;
         self.raft.log_read(now, id, result);
         self.drive();
     }
 
-    /// An entry of the log that was durable and cannot be read back; each is told once.
+    /// The index of a persisted entry that cannot be read back. Each is reported once.
     pub fn take_unreadable(&mut self) -> Option<Index> {
         self.raft.take_unreadable()
     }
@@ -438,12 +431,12 @@ impl Shard {
         self.calls.pop_front()
     }
 
-    /// The next answer to a request.
+    /// The next reply to a request.
     pub fn next_reply(&mut self) -> Option<(RequestId, Reply)> {
         self.replies.pop_front()
     }
 
-    /// Lets each part do what can be done now.
+    /// Lets each component make whatever progress it can.
     fn drive(&mut self) {
         self.expire_snapshots();
         self.open_if_due();
@@ -464,7 +457,8 @@ impl Shard {
         self.refuse_if_broken();
     }
 
-    /// Nothing has failed for as long as makes a copy ail: there was nothing to write.
+    /// Clears the write fault once the copy has stayed open for the grace period. Without this, an
+    /// idle copy would never recover, since it has no write that could succeed.
     fn heal(&mut self) {
         let fails = self.ails.is_some() || self.failing.is_active();
         if !fails || self.copy != CopyState::Open || self.follow.silent {
@@ -495,8 +489,8 @@ impl Shard {
         ShardError::NotOwner { owner: self.raft.leader().filter(|leader| *leader != me) }
     }
 
-    /// An owner that loses the lead, or its term, forgets what it has not appended, and undoes what
-    /// is open.
+    /// Handles a change of leadership or term: rolls back the open transaction and, if this replica
+    /// no longer leads, fails the requests that it has not appended.
     fn watch_office(&mut self) {
         let leads = self.raft.is_leader().then(|| self.raft.term());
         if leads == self.led {
@@ -511,10 +505,12 @@ impl Shard {
         }
     }
 
-    /// A leader hands over to the one that should own the shard, or to anybody if its own copy cannot
-    /// be written. That is told first: before the configuration names another one, whoever takes over would
-    /// hand the shard back at once. For one that should own it an interactive transaction that is open comes
-    /// to its end, and no other is begun.
+    /// Transfers leadership to the preferred owner, or to any peer if this copy cannot be written.
+    ///
+    /// The second case waits an extra grace period so that the fault is reported first. Until the
+    /// configuration prefers another owner, the successor would transfer leadership straight back.
+    /// A transfer to the preferred owner lets an open interactive transaction finish and blocks new
+    /// ones.
     fn care_for_ownership(&mut self) {
         self.writer.hands_over = false;
         let now = self.now;
@@ -546,7 +542,7 @@ impl Shard {
             return;
         }
         self.next_handover = now + HANDOVER;
-        // Refused if it does not vote: then this one goes on.
+        // Fails if the successor is not a voter, in which case this replica keeps leading.
         let _ = self.raft.transfer(now, successor);
     }
 }

@@ -1,4 +1,4 @@
-//! Reads of this copy, and of what the owner knows to be the latest.
+//! Local and linearizable reads. Linearizable reads use Raft's ReadIndex protocol.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,28 +13,28 @@ use crate::ids::Index;
 use crate::snapshot_read::SnapshotKey;
 use crate::time::Time;
 
-/// Who waits for the word that this replica still leads.
+/// A request that waits for a quorum to confirm this replica's leadership.
 #[derive(Debug)]
 enum Asking {
     Read(Read),
-    /// Transactions that changed nothing: that they saw the latest is all there is to confirm.
+    /// A batch that changed nothing. It needs no entry, only proof that it saw the latest state.
     Batch(Batch),
 }
 
-/// Reads under way.
+/// Reads in progress.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
-    /// Not asked for yet.
+    /// Waiting for the next ReadIndex round.
     asking: Vec<Asking>,
-    /// Asked for under this token.
+    /// The ReadIndex round in flight: its token and its requests.
     asked: Option<(u64, Vec<Asking>)>,
     tokens: u64,
-    /// To be served once the copy has applied that much, by index.
+    /// Reads that wait for the copy to apply an index.
     waiting: BTreeMap<(Index, RequestId), Read>,
-    /// With the engine, which runs one after the other, and the last content of the copy that each of them is
-    /// to see.
+    /// Queries submitted to the engine, in execution order, with the minimum index each must see.
     running: VecDeque<(RequestId, Index)>,
-    /// The live copy is damaged where somebody looked, since when. Whoever only writes may never come there.
+    /// The first corruption that a read found in the live copy, and when. Writes may never touch
+    /// the affected pages.
     damage: Option<(Time, EngineFault)>,
     snapshots: Snapshots,
 }
@@ -44,7 +44,7 @@ impl Reads {
         !self.asking.is_empty() || self.asked.is_some() || !self.waiting.is_empty()
     }
 
-    /// Those that wait for the copy, given up.
+    /// Removes and returns the reads that wait for the copy.
     pub(super) fn take_waiting(&mut self) -> Vec<RequestId> {
         std::mem::take(&mut self.waiting).into_keys().map(|(_, id)| id).collect()
     }
@@ -61,7 +61,7 @@ impl Reads {
 }
 
 impl Shard {
-    /// A transaction that only reads. Its answer comes from [`Shard::next_reply`].
+    /// Runs a read-only transaction. See [`Shard::next_reply`] for the reply.
     pub fn read(&mut self, now: Time, read: Read) {
         self.now = now;
         let linearizable = !read.consistency.any_copy_will_do();
@@ -71,13 +71,13 @@ impl Shard {
             let error = self.not_owner();
             self.fail(read.id, error);
         } else if !linearizable && !self.terms.online {
-            let reason = "it is not complete yet".to_owned();
+            let reason = "the local copy is not online yet".to_owned();
             self.fail(read.id, ShardError::Unavailable(reason));
         } else if self.reads.count() >= self.limits.queue_max {
             self.fail(read.id, ShardError::Busy);
         } else {
             match read.consistency {
-                // What was not resolved gets the most.
+                // Unresolved consistency levels get the strongest guarantee.
                 Consistency::Linearizable
                 | Consistency::Holding(_)
                 | Consistency::AsConfigured
@@ -85,7 +85,7 @@ impl Shard {
                     self.reads.asking.push(Asking::Read(read));
                 }
                 Consistency::Local => self.wait_for(self.follow.told, read),
-                // Whoever names an entry gets no less than who names none.
+                // A read with a token must be at least as fresh as one without.
                 Consistency::AtLeast(position) => {
                     self.wait_for(position.index.max(self.follow.told), read);
                 }
@@ -126,7 +126,7 @@ impl Shard {
         }
     }
 
-    /// Whether the engine is at this one, and not at another before it.
+    /// Whether the engine is currently running this read, as opposed to an earlier one.
     #[must_use]
     pub fn is_reading(&self, id: RequestId) -> bool {
         self.reads.running.front().is_some_and(|(first, _)| *first == id)
@@ -136,8 +136,8 @@ impl Shard {
         self.reads.waiting.insert((index, read.id), read);
     }
 
-    /// Transactions of an owner that changed nothing are answered once it is certain that it still
-    /// led when they ran.
+    /// Queues a batch without changes. It is answered once a quorum confirms that this replica was
+    /// still the leader when the batch ran.
     pub(super) fn confirm(&mut self, batch: Batch) {
         self.reads.asking.push(Asking::Batch(batch));
     }
@@ -150,17 +150,17 @@ impl Shard {
             if faults::active(Fault::ReadIndexSkipped) {
                 return self.trust_itself();
             }
-            // Refused while it has not committed an entry of its own: then a little later.
+            // Fails until the leader has committed an entry in its term; retried on the next call.
             if self.raft.read(token).is_ok() {
                 self.reads.asked = Some((token, std::mem::take(&mut self.reads.asking)));
-                // A sole voter needs nobody's word.
+                // A single voter confirms its own leadership immediately.
                 self.take_confirmed();
             }
         }
         self.run_reads();
     }
 
-    /// The deliberate fault: whoever takes itself for the leader asks nobody.
+    /// Injected fault: serves reads without confirming leadership.
     fn trust_itself(&mut self) {
         let commit = self.raft.commit();
         for asking in std::mem::take(&mut self.reads.asking) {
@@ -172,7 +172,7 @@ impl Shard {
         self.run_reads();
     }
 
-    /// Those for whom a quorum has confirmed that this replica led when they asked.
+    /// Advances the requests whose ReadIndex round has completed.
     fn take_confirmed(&mut self) {
         while let Some((token, index)) = self.raft.take_read() {
             let Some((_, confirmed)) = self.reads.asked.take_if(|(asked, _)| *asked == token)
@@ -181,13 +181,14 @@ impl Shard {
             };
             for asking in confirmed {
                 match asking {
-                    // All that is committed is in this log, since it led when it was asked.
+                    // Leadership is confirmed, so this log contains every committed entry.
                     Asking::Read(read) => match read.consistency {
                         Consistency::Holding(at) if !self.may_hold(at) => {
                             self.fail_stale(&read, at)
                         }
-                        // One that is not committed yet is of an owner that does not wait for that,
-                        // or of another history, and by chance here too by now.
+                        // The token's entry may be uncommitted: it came from an owner that does not
+                        // wait for the commit, or from another history whose position happens to
+                        // match.
                         Consistency::Holding(at) => self.wait_for(index.max(at.index), read),
                         _ => self.wait_for(index, read),
                     },
@@ -202,7 +203,7 @@ impl Shard {
             let applied = self.follow.applied;
             let first = self.reads.waiting.first_entry().filter(|e| e.key().0 <= applied);
             let Some(read) = first.map(|entry| entry.remove()) else { return };
-            // A copy may hold what its log still lacks: only another entry says that it does not.
+            // The copy may be ahead of the log, so only a conflicting entry proves the token stale.
             if let Consistency::AtLeast(at) | Consistency::Holding(at) = read.consistency
                 && self.term_of(at.index).is_some_and(|term| term != at.term)
             {
@@ -228,7 +229,7 @@ impl Shard {
         self.call(call);
     }
 
-    /// As a leader: whether the entry may be in this log. What it begins behind it does not know.
+    /// Whether the leader's log may contain the entry. Compacted entries are assumed to match.
     fn may_hold(&self, at: Position) -> bool {
         at.index < self.raft.snapshot().index || self.raft.term_at(at.index) == Some(at.term)
     }
@@ -237,18 +238,18 @@ impl Shard {
         self.fail(read.id, ShardError::TokenOfAnotherHistory { at });
     }
 
-    /// Somebody has come to a place where the copy that is live is damaged.
+    /// Records that corruption was found in the live copy.
     pub fn note_damage(&mut self, fault: EngineFault) {
         self.reads.damage.get_or_insert((self.now, fault));
     }
 
-    /// Another copy takes the place of this one, of which nobody has read anything.
+    /// Forgets recorded corruption because the copy is being replaced.
     pub(super) fn forget_damage(&mut self) {
         self.reads.damage = None;
     }
 
-    /// What is damaged in the copy, if somebody has come to it, and since when that is known. It goes on with the
-    /// rest: whoever knows that another server has a whole one says so with [`Shard::distrust`].
+    /// When corruption was first found in the copy, and the fault. The copy keeps serving its
+    /// intact data. Call [`Shard::distrust`] once another server is known to have a healthy copy.
     #[must_use]
     pub fn damage(&self) -> Option<&(Time, EngineFault)> {
         self.reads.damage.as_ref().filter(|_| self.broken().is_none())
@@ -263,10 +264,10 @@ impl Shard {
         let Some((_, index)) = place.and_then(|at| self.reads.running.remove(at)) else { return };
         let position = result.as_ref().ok().map(|(at, _)| *at);
         let reply = match result {
-            // The copy that held the entry was replaced before it was read, by one that has yet to
-            // come to it.
+            // The copy was replaced before the query ran, and the new one has not caught up yet.
             Ok((at, _)) if at.index < index => {
-                let reason = format!("another copy took its place, which holds entry {index} soon");
+                let reason =
+                    format!("the copy was just replaced and has not applied entry {index} yet");
                 Reply::Failed(ShardError::Unavailable(reason))
             }
             Ok((at, Ok(rows))) => Reply::Done { at, rows },
@@ -277,7 +278,7 @@ impl Shard {
         self.reply(id, reply);
     }
 
-    /// Those that wait for this replica's word as the leader will not get it.
+    /// Fails all requests that wait for leadership confirmation.
     pub(super) fn send_away_asking(&mut self, error: &ShardError) {
         let asked = self.reads.asked.take().map(|(_, list)| list).unwrap_or_default();
         let asking = std::mem::take(&mut self.reads.asking);

@@ -1,17 +1,17 @@
-//! Replacing the content by that of a file, as an entry of the log.
+//! Restores a shard from a file by means of a log entry.
 //!
-//! The file lies *staged* beside the copies, durably, on as many of them as the log and the write
-//! quorum ask for, before the entry that names it is proposed. What must hold:
+//! Before the entry is proposed, the file is *staged*: stored durably on enough servers for both
+//! the Raft quorum and the write quorum. Invariants:
 //!
-//! * Nothing changes before the entry is committed, and it takes effect at its place among the others:
-//!   what ran before it is gone, what runs behind it finds the new content.
-//! * A stage is named by the term of the leader that had it made, and only an entry of that term names
-//!   it. So a copy that holds an entry of a later term knows all entries that can ever name it, and the
-//!   file may go without anybody's clock being asked.
-//! * The owner runs nothing from before the entry behind it: the entry is put while no transaction runs,
-//!   and none is begun until the copy has come to it.
-//! * A copy that comes to the entry without the file does not go on: it needs a copy that holds the
-//!   entry.
+//! * Nothing changes until the entry is committed, and it takes effect in log order: earlier writes
+//!   are discarded, and later ones see the new content.
+//! * A stage id contains the term of the leader that created it, and only an entry of that term may
+//!   refer to it. A copy with an entry of a later term therefore knows every entry that can refer
+//!   to the stage, and can delete the file without relying on clocks.
+//! * No transaction spans the restore. The entry is proposed while none is running, and none starts
+//!   until the copy has reached the entry.
+//! * A copy that reaches the entry without the file stops, and needs a full sync from a copy that
+//!   has applied the entry.
 
 use std::collections::BTreeSet;
 
@@ -22,25 +22,25 @@ use crate::ids::{Generation, Index, NodeId};
 use crate::raft::{Membership, ProposeError, Quorum};
 use crate::time::Time;
 
-/// What has become of an entry that was to be put.
+/// The state of a requested restore entry.
 #[derive(Clone, PartialEq, Debug)]
 pub enum RestoreState {
-    /// It waits for what runs.
+    /// Waiting for running transactions to finish.
     Waiting,
-    /// It is in the log here; whether it is ever committed will show.
+    /// Appended at this position, but not necessarily committed.
     Proposed(Position),
-    /// It is not in the log and never will be.
+    /// Not appended, and never will be.
     Refused(ShardError),
 }
 
-/// A staged file that is to take the place of the live copy.
+/// A request to install a staged file as the live copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Placing {
-    /// Which.
+    /// The staged file.
     pub stage: StageId,
-    /// The entry that names it: what the copy is to say that it holds.
+    /// The restore entry, which becomes the new copy's position.
     pub at: Position,
-    /// What it is to be called.
+    /// The generation of the new copy.
     pub generation: Generation,
 }
 
@@ -51,33 +51,34 @@ struct Wanted {
     state: RestoreState,
 }
 
-/// Content that is to be replaced.
+/// The shard's restore state.
 #[derive(Default, Debug)]
 pub(super) struct Restore {
-    /// The entry that this owner is to put.
+    /// The restore entry that this owner has been asked to propose.
     wanted: Option<Wanted>,
-    /// To be handed out.
+    /// The next result of [`Shard::next_place`].
     place: Option<Placing>,
-    /// The stage whose file is taking the place of the live one, and the entry that names it.
+    /// The stage that is replacing the live copy, and the index of its entry.
     pub(super) placed: Option<(StageId, Index)>,
-    /// The last entry that has replaced the content here: its file is gone since.
+    /// The last restore entry applied here. Its staged file no longer exists.
     pub(super) done: Index,
-    /// A stage that is not needed any more.
+    /// A stage that is no longer needed.
     used: Option<StageId>,
-    /// What a copy must hold at least that came to an entry without its file.
+    /// The minimum index of a replacement copy, for example after reaching a restore entry without
+    /// its file.
     pub(super) at_least: Index,
 }
 
 impl Restore {
-    /// Whether nothing may be run before the entry is put.
+    /// Whether a restore entry is waiting to be proposed, which blocks new writes.
     pub(super) fn waits(&self) -> bool {
         self.wanted.as_ref().is_some_and(|wanted| wanted.state == RestoreState::Waiting)
     }
 }
 
 impl Shard {
-    /// The file `stage` lies durably at `holders`: the entry that names it is to be put. What comes of
-    /// it is told by [`Shard::restore_state`].
+    /// Requests a restore entry for `stage`, which is durable on `holders`. Poll
+    /// [`Shard::restore_state`] for the result.
     pub fn put_restore(&mut self, now: Time, stage: StageId, holders: BTreeSet<NodeId>) {
         self.now = now;
         let state = RestoreState::Waiting;
@@ -85,13 +86,13 @@ impl Shard {
         self.drive();
     }
 
-    /// What has become of the entry for `stage`; `None` if nobody has asked for it.
+    /// The state of the restore entry for `stage`, or `None` if none was requested.
     #[must_use]
     pub fn restore_state(&self, stage: StageId) -> Option<&RestoreState> {
         self.restore.wanted.as_ref().filter(|w| w.stage == stage).map(|wanted| &wanted.state)
     }
 
-    /// Nobody wants it any more. Whether that is in time: false if the entry has been put.
+    /// Cancels a requested restore. Returns false if its entry has already been proposed.
     pub fn cancel_restore(&mut self, stage: StageId) -> bool {
         match self.restore_state(stage) {
             Some(RestoreState::Proposed(_)) => false,
@@ -103,14 +104,14 @@ impl Shard {
         }
     }
 
-    /// Whether the copies in `holders` are as many as the log and the write quorum ask for.
+    /// Whether `holders` satisfies both the Raft quorum and the write quorum.
     #[must_use]
     pub fn are_enough(&self, holders: &BTreeSet<NodeId>) -> bool {
         self.are_enough_of(self.raft.membership(), holders)
     }
 
-    /// Whether that holds of those who vote now and of those who did at the entry at `index`, which
-    /// made the promise.
+    /// Like [`Shard::are_enough`], for both the current membership and the one that governed the
+    /// entry at `index`.
     #[must_use]
     pub fn are_enough_for(&self, index: Index, holders: &BTreeSet<NodeId>) -> bool {
         self.are_enough(holders) && self.are_enough_of(self.raft.membership_at(index), holders)
@@ -125,7 +126,7 @@ impl Shard {
         enough && Quorum::of(membership).is_met(|node| holders.contains(&node))
     }
 
-    /// Puts the entry as soon as nothing runs that does not know of it.
+    /// Proposes the requested restore entry once no transaction is running.
     pub(super) fn put_wanted(&mut self) {
         let Some(wanted) = self.restore.wanted.as_ref().filter(|_| self.restore.waits()) else {
             return;
@@ -141,9 +142,9 @@ impl Shard {
         let put = match leads {
             true if self.sealed => Err(ShardError::Busy),
             false => Err(self.not_owner()),
-            true if !self.are_enough(&wanted.holders) => {
-                Err(ShardError::NotStaged("the shard's servers have changed since".to_owned()))
-            }
+            true if !self.are_enough(&wanted.holders) => Err(ShardError::NotStaged(
+                "the shard's membership changed during staging".to_owned(),
+            )),
             true => self.raft.propose(entry::restore(stage)).map_err(|error| match error {
                 ProposeError::NotLeader | ProposeError::Transferring => self.not_owner(),
                 ProposeError::Busy | ProposeError::TooLarge => ShardError::Busy,
@@ -158,14 +159,14 @@ impl Shard {
         }
     }
 
-    /// The copy has come to an entry that replaces its content. What was given to the engine before is
-    /// finished first; until the new content is there nothing else is done.
+    /// Handles a committed restore entry. Engine calls in flight finish first, and nothing else is
+    /// applied until the new content is installed.
     pub(super) fn come_to_restore(&mut self, at: Position, stage: StageId) {
         self.undo_open();
         if !self.follow.orders.is_empty() {
             return;
         }
-        // All before it is in the copy, so that it does not fail any more.
+        // All earlier entries are applied, so the copy is no longer failing.
         self.failing.reset();
         let generation = self.next_generation();
         let placing = Placing { stage, at, generation };
@@ -173,12 +174,12 @@ impl Shard {
         self.restore.place = Some(placing);
     }
 
-    /// The next staged file that is to be put in its place; [`Shard::placed`] is the answer.
+    /// The next staged file to install. Report the result with [`Shard::placed`].
     pub fn next_place(&mut self) -> Option<Placing> {
         self.restore.place.take()
     }
 
-    /// The staged file lies whole and durable in its place, or cannot.
+    /// Reports that the staged file is durably installed, or that installing it failed.
     pub fn placed(&mut self, now: Time, stage: StageId, result: Result<(), Fault>) {
         self.now = now;
         let CopyState::Placing(placing) = self.copy else { return };
@@ -192,10 +193,13 @@ impl Shard {
                 if fits {
                     self.restore.placed = Some((stage, placing.at.index));
                 } else {
-                    self.lacks_restored(placing, Fault::Missing("the entry's place".to_owned()));
+                    self.lacks_restored(
+                        placing,
+                        Fault::Missing("the log position of the restore entry".to_owned()),
+                    );
                 }
             }
-            // The next opening comes to the same entry again.
+            // After reopening, the copy reaches the same entry and retries.
             Err(Fault::Full(_) | Fault::Io(_) | Fault::Misuse { .. }) => {
                 let wait = self.limits.reopen * 8;
                 self.follow.epoch += 1;
@@ -208,12 +212,12 @@ impl Shard {
 
     fn lacks_restored(&mut self, placing: Placing, fault: Fault) {
         self.restore.at_least = placing.at.index;
-        // A whole copy brings the content: whatever comes of the file here is of no use.
+        // A full sync will supply the content, so the local staged file is no longer needed.
         self.restore.used = Some(placing.stage);
         self.break_copy(fault);
     }
 
-    /// The record of another copy is durable.
+    /// Called when the log record for a replacement copy is durable.
     pub(super) fn restore_is_recorded(&mut self) {
         self.restore.at_least = Index::ZERO;
         if let Some((stage, index)) = self.restore.placed.take() {
@@ -222,7 +226,7 @@ impl Shard {
         }
     }
 
-    /// A staged file that has done its part.
+    /// A staged file that is no longer needed and can be deleted.
     pub fn take_used_stage(&mut self) -> Option<StageId> {
         self.restore.used.take()
     }

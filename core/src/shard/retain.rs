@@ -1,9 +1,10 @@
-//! What the log keeps, and what it lets go of.
+//! Log retention and compaction.
 //!
-//! Entries may go once they are durable in this node's own copy; a log that begins behind its copy
-//! could not bring it up again. Beyond that they are kept for others: for those that come back, by
-//! bytes and age; for members that are catching up; for full copies that are under way, by a *hold*.
-//! Whoever finds too little left is sent a full copy, so that all of that is a matter of cost.
+//! An entry can be compacted only after it is durable in this node's copy; otherwise the copy could
+//! not be recovered after a crash. Beyond that, entries are retained for peers: by size and age for
+//! servers that may return, for members that are catching up, and through *holds* for snapshot
+//! transfers in flight. A peer that needs compacted entries gets a full sync, so retention for
+//! peers affects only cost.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,19 +18,19 @@ use crate::marks::sometimes;
 use crate::raft::Raft;
 use crate::time::Time;
 
-/// The log is let go of in steps of this part of what is retained.
+/// The log is compacted in steps of this fraction of the retained size or age.
 const STEPS: u32 = 16;
-/// Bytes that all logs of a node keep together for those that come back: thousands of small databases would fill
-/// the disks of all servers at about the same time.
+/// Total bytes that all logs on a node retain for lagging peers. Without this limit, thousands of
+/// small databases would fill every server's disk at about the same time.
 const RETAINED_HERE: u64 = 4 << 30;
 
-/// A point in the log up to which it may be let go of.
+/// An index up to which the log could be compacted.
 #[derive(Clone, Copy, Debug)]
 struct Mark {
     index: Index,
-    /// [`Raft::appended_bytes`] there.
+    /// [`Raft::appended_bytes`] at that index.
     bytes: u64,
-    /// When the log ended there; of what was there at the start, the start.
+    /// When the log ended at that index, or the startup time for older entries.
     at: Time,
 }
 
@@ -39,7 +40,7 @@ struct Hold {
     until: Time,
 }
 
-/// Where the log could be cut, and for whom it may not be.
+/// Candidate compaction points, and the holds that prevent compaction.
 #[derive(Debug)]
 pub(super) struct Retain {
     marks: VecDeque<Mark>,
@@ -48,7 +49,7 @@ pub(super) struct Retain {
 
 impl Retain {
     pub(super) fn new(raft: &Raft, now: Time) -> Self {
-        // How the bytes of what is there are spread is not known: evenly, for all that matters.
+        // The sizes of existing entries are unknown, so assume that they are equal.
         let (base, last) = (raft.snapshot().index.0, raft.last_index().0);
         let bytes = raft.appended_bytes();
         let steps = u64::from(STEPS) * 4;
@@ -60,10 +61,10 @@ impl Retain {
         Self { marks: (1..=steps).map(mark).collect(), holds: BTreeMap::new() }
     }
 
-    /// The last point that is at least so many bytes, and so long a time, behind the end.
+    /// The latest point that is at least `bytes` before `end` and satisfies `old`.
     fn behind(&self, end: u64, bytes: u64, old: impl Fn(Time) -> bool) -> Index {
         let far = |mark: &&Mark| end - mark.bytes >= bytes && old(mark.at);
-        // The first is the farthest and the oldest: unless it is far enough, none is.
+        // The first point is the farthest and oldest, so if it does not qualify, none does.
         if self.marks.front().filter(far).is_none() {
             return Index::ZERO;
         }
@@ -76,8 +77,8 @@ fn part(whole: u64, step: u64, steps: u64) -> u64 {
 }
 
 impl Shard {
-    /// Keeps the entries after `index` until that time, for the full copy that `peer` is getting; in
-    /// place of what was kept for it before. False if they are gone already, or too many are held.
+    /// Retains the entries after `index` until `until` for a snapshot transfer to `peer`, replacing
+    /// its previous hold. Returns false if they are already compacted or there are too many holds.
     pub fn hold(&mut self, now: Time, peer: NodeId, index: Index, until: Time) -> bool {
         let holds = &mut self.retain.holds;
         holds.retain(|_, hold| hold.until > now);
@@ -90,14 +91,16 @@ impl Shard {
         true
     }
 
-    /// Nothing is kept for the copy of `peer` any more.
+    /// Releases the hold for `peer`.
     pub fn release(&mut self, peer: NodeId) {
         self.retain.holds.remove(&peer);
     }
 
-    /// Somebody who cannot have all entries up to `index` from any log needs a copy that holds them. If
-    /// the last of them change no copy, as a change of the membership, none comes to stand there until
-    /// something is written behind: so an owner writes nothing, as a batch that does nothing.
+    /// Advances the copy's position to at least `index` by proposing an empty batch, if necessary.
+    ///
+    /// A peer that cannot get the entries up to `index` from any log needs a copy at that position.
+    /// If the last of those entries have no content (membership changes, for example), no copy
+    /// reaches the position until something else is written.
     pub fn bring_copies_to(&mut self, now: Time, index: Index) {
         self.now = now;
         let (applied, stands) = (self.follow.applied, self.follow.position.index);
@@ -106,13 +109,13 @@ impl Shard {
         if all && stands < index && index <= applied && self.raft.is_settled_leader() {
             sometimes!(UnreadableSteppedOver);
             let nothing = entry::encode(&Records::default(), &Bytes::new());
-            // If it cannot be put now, whoever asked comes again.
+            // If the proposal fails, the peer will ask again.
             let _put = self.raft.propose(nothing);
         }
         self.drive();
     }
 
-    /// Lets go of what nobody needs any more, a good part of the log at a time.
+    /// Compacts entries that are no longer needed, in large steps.
     pub(super) fn compact_log(&mut self) {
         self.mark_end();
         let base = self.raft.snapshot().index;
@@ -120,7 +123,7 @@ impl Shard {
         if first.is_none_or(|first| first > self.may_go()) {
             return;
         }
-        // Whoever has just been elected does not know yet how far the others are.
+        // A new leader does not know its followers' progress yet.
         if self.raft.is_leader() && self.now.since(self.office_since) < self.limits.patience {
             return;
         }
@@ -143,7 +146,7 @@ impl Shard {
         let step = (self.retain_bytes() / u64::from(STEPS)).max(1);
         let (index, bytes) = (self.raft.last_index(), self.raft.appended_bytes());
         let marks = &mut self.retain.marks;
-        // Where it was cut off, something else came, or will come.
+        // Drop the points whose entries were truncated.
         while marks.back().is_some_and(|mark| mark.index > index) {
             marks.pop_back();
         }
@@ -156,13 +159,13 @@ impl Shard {
         }
     }
 
-    /// What is kept in any case: less where many shards share the disk.
+    /// The minimum number of bytes to retain, reduced when many shards share the disk.
     fn retain_bytes(&self) -> u64 {
         let share = RETAINED_HERE / self.terms.shards_here.max(1) as u64;
         self.limits.retain_bytes.min(share)
     }
 
-    /// What this node itself does not need any more.
+    /// The index up to which this node's own copy no longer needs the log.
     fn may_go(&self) -> Index {
         let synced = match faults::active(Fault::CompactedPastSynced) {
             true => self.follow.applied,
@@ -171,7 +174,7 @@ impl Shard {
         synced.min(self.follow.applied).min(self.raft.commit())
     }
 
-    /// What is kept for nobody else.
+    /// The index up to which no entry is retained for a peer.
     fn nobody_needs(&mut self) -> Index {
         let (now, limits, retain_bytes) = (self.now, self.limits, self.retain_bytes());
         let end = self.raft.appended_bytes();
@@ -181,7 +184,7 @@ impl Shard {
         let excess = retain.behind(end, limits.retain_bytes_max, |_| true);
         let old = |at: Time| now.since(at) >= limits.retain_age;
         let retained = retain.behind(end, retain_bytes, old);
-        // Whoever is behind even that gets a full copy, as does one that is too far behind.
+        // A peer that is behind the compacted prefix or the size limit gets a full sync instead.
         let catching_up = self.raft.reached(now).filter(|index| *index >= base.max(excess));
         let cut = catching_up.fold(retained.max(excess), Index::min);
         retain.holds.values().fold(cut.max(excess), |cut, hold| cut.min(hold.index))

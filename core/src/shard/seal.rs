@@ -1,11 +1,11 @@
-//! The end of a log: its shard goes over to another cluster, as the file that its copy is.
+//! Sealing ends a shard's log, so that its copy can be moved to another cluster as a file.
 
 use super::{CopyState, Shard};
 use crate::time::Time;
 
 impl Shard {
-    /// From here on nothing is run, or it is run again. Whoever asks for a write is sent away, as by one
-    /// that does not own the shard: nothing ran. Reads of the copy go on.
+    /// Seals or unseals the shard. While it is sealed, writes fail with "not owner" without being
+    /// run. Reads continue.
     pub fn seal(&mut self, now: Time, sealed: bool) {
         self.now = now;
         if self.sealed != sealed {
@@ -14,14 +14,14 @@ impl Shard {
         }
     }
 
-    /// Whether it is sealed, or to be.
+    /// Whether sealing has been requested. It may not be complete yet.
     #[must_use]
     pub fn was_told_to_seal(&self) -> bool {
         self.sealed
     }
 
-    /// Whether nothing is run any more, and the copy holds everything that was, durably: all that was
-    /// ever acknowledged is in its file.
+    /// Whether sealing is complete: nothing is running, and every acknowledged write is durable in
+    /// the copy's file.
     #[must_use]
     pub fn is_sealed(&self) -> bool {
         let follow = &self.follow;

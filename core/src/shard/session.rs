@@ -1,26 +1,27 @@
-//! Sessions: what makes sure that a request which is sent more than once is done once.
+//! Client sessions, which make retried requests execute exactly once.
 //!
-//! A session is opened by an entry of the log and named by its place there, so that no other ever has
-//! its name. A request in it bears a *sequence*; with the effects of the batch in which it ran, the
-//! entry carries what it was answered. What must hold:
+//! A session is opened by a log entry and identified by that entry's position, so ids are unique.
+//! Each request carries a sequence number. The log entry for a batch contains the responses to its
+//! session requests along with its effects. Invariants:
 //!
-//! * A sequence that has run is not run again, by whatever owner, for as long as the session is known:
-//!   it gets the answer that it had.
-//! * In a session that is not known nothing is run. One that was not used for its time to live is
-//!   forgotten, by the *log's time*: it comes with the entries and goes on at the pace of the leader's
-//!   clock, so that nobody's wall clock is asked.
-//! * The table is a function of the log, so it is the same on all copies at one position. It belongs
-//!   to the content of the copy, as its *notes*: written with the entry that changes it, read when the
-//!   copy is opened, and part of every full copy. A file that is restored brings none.
-//! * It is bounded: sessions, sequences and bytes of a session, bytes in all. Of an answer that finds no
-//!   room only whether it was done is kept.
+//! * While a session exists, no owner runs a sequence number twice. A retry gets the cached
+//!   response.
+//! * No request runs in an unknown session. A session expires after its time to live, measured in
+//!   *log time*. Log time is carried by entries and advances with the leader's monotonic clock, so
+//!   wall clocks are never used.
+//! * The session table is a function of the log, and thus identical on all copies at a given
+//!   position. It is stored in the copy as metadata records: written with the entry that changes
+//!   it, loaded on opening, and included in a full sync. A restored file has no sessions.
+//! * The table is bounded in sessions, in responses and bytes per session, and in total bytes. For
+//!   a response that does not fit, only success or failure is cached.
 //!
-//! Logs are numbered, and so are entries: a session goes by its cluster too. Where a recovery by hand has
-//! made another of it, none of before is known, for what they remember may have been given up.
+//! Log ids and positions are unique only within a cluster, so a session is also tied to its cluster
+//! id. A manual recovery changes that id and so invalidates all sessions, whose responses might
+//! refer to discarded writes.
 //!
-//! A client says up to which sequence it has all its answers; those are dropped. Requests may overtake
-//! each other. Errors are kept like other answers: else one that was told could be followed by the
-//! late arrival of the same request, which then works.
+//! A client acknowledges the sequence number up to which it has all responses, and those are
+//! dropped. Requests may be reordered. Errors are cached too; otherwise a delayed duplicate could
+//! succeed after the client was told that the request failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,43 +36,43 @@ use crate::faults::{self, Fault};
 use crate::ids::Term;
 use crate::marks::sometimes;
 
-/// Sequences of one session whose answers are kept.
+/// Maximum number of cached responses per session.
 const KEPT_MAX: usize = 1024;
-/// Bytes of the kept answers of all sessions of a shard.
+/// Limit on the bytes of cached responses across all sessions of a shard.
 const ALL_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Bytes of answers in one entry, which has room for the effects of its batch beside them.
+/// Limit on the bytes of responses in one entry, which must also fit the batch's effects.
 const ENTRY_BYTES_MAX: usize = 512 * 1024;
-/// With which byte the answer begins of a request that failed.
+/// The first byte of an encoded error response.
 const FAILED: u8 = 1;
-/// The form of a session's note.
+/// The format version of a session's metadata record.
 const FORMAT: u8 = 1;
 
-/// A request that has run, as a session remembers it.
+/// The cached response to an executed request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Kept {
-    /// As which entry.
+    /// The entry that contains the request.
     pub at: Position,
     /// [`Ran::answer`].
     pub answer: Bytes,
 }
 
-/// A session, as a copy notes it.
+/// A session's state, as stored in the copy.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Session {
-    /// Of the entry that opened it.
+    /// The term of the entry that opened it.
     pub term: Term,
     /// How long it lives without being used, in milliseconds.
     pub time_to_live: u64,
-    /// When it was last used, by the log's time in milliseconds.
+    /// When it was last used, in milliseconds of log time.
     pub used: u64,
-    /// All requests up to this sequence have been answered.
+    /// The client has acknowledged all responses up to this sequence number.
     pub acknowledged: u64,
-    /// What has run of those above, by sequence.
+    /// Unacknowledged responses by sequence number.
     pub kept: BTreeMap<u64, Kept>,
 }
 
 impl Session {
-    /// When it is forgotten, by the log's time in milliseconds.
+    /// When the session expires, in milliseconds of log time.
     #[must_use]
     pub fn ends(&self) -> u64 {
         self.used.saturating_add(self.time_to_live)
@@ -81,18 +82,19 @@ impl Session {
         self.bytes_after(self.acknowledged)
     }
 
-    /// Of the answers that are kept when all up to there are acknowledged.
+    /// The bytes of cached responses with a sequence number above `acknowledged`.
     fn bytes_after(&self, acknowledged: u64) -> usize {
         let kept = self.kept.range(acknowledged.saturating_add(1)..);
         kept.map(|(_, kept)| kept.answer.len()).sum()
     }
 
-    /// As it is noted.
+    /// Encodes the session for its metadata record.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut bytes = vec![FORMAT];
         bytes.extend(
-            postcard::to_allocvec(self).unwrap_or_else(|e| unreachable!("it encodes: {e}")),
+            postcard::to_allocvec(self)
+                .unwrap_or_else(|e| unreachable!("sessions always encode: {e}")),
         );
         bytes.into()
     }
@@ -104,33 +106,34 @@ impl Session {
     }
 }
 
-/// What a request in a session is.
+/// The result of looking up a request in the session table.
 #[derive(Debug)]
 pub(super) enum Judgement {
-    /// It has not run.
+    /// Not executed yet.
     New,
-    /// It has run, as this entry, and was answered so.
+    /// Already executed in this entry, with this outcome.
     Known(Position, Told),
-    /// It is not to be run.
+    /// Must be rejected with this error.
     Refused(ShardError),
-    /// The session is not known: whoever does not lead any more may not have heard of it.
+    /// The session is unknown. A deposed leader may simply have missed it, so leadership must be
+    /// confirmed before replying.
     Expired,
 }
 
-/// The sessions of a shard, as far as the engine was told of entries.
+/// A shard's session table, as of the last entry submitted to the engine.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Sessions {
-    /// The log's time, as the last entry had it.
+    /// The log time of the last entry.
     time: u64,
     all: BTreeMap<u64, Session>,
-    /// When each would end.
+    /// Pairs of expiry time and session key.
     ends: BTreeSet<(u64, u64)>,
-    /// Of all kept answers.
+    /// The total bytes of cached responses.
     bytes: usize,
 }
 
 impl Sessions {
-    /// As the copy has them; `None` if a later version wrote them.
+    /// Loads the table from a copy's metadata records. Returns `None` for an unknown format.
     pub(super) fn load(notes: &[Note]) -> Option<Self> {
         let mut sessions = Self::default();
         for Note { key, value } in notes.iter().filter(|note| !Name::is(note)) {
@@ -147,18 +150,18 @@ impl Sessions {
         self.time
     }
 
-    /// Whether another session can be opened at this time of the log, beside `opening` that are about to
-    /// be. Those that have ended by then do not count: the entry that opens it takes them out first.
+    /// Whether another session can be opened at log time `time`, in addition to `opening` pending
+    /// ones. Expired sessions do not count, because the opening entry removes them first.
     pub(super) fn has_room(&self, time: u64, opening: usize, sessions_max: usize) -> bool {
         let ended = self.ends.range(..=(time, u64::MAX));
-        // No more of them are looked at than have to go.
+        // Visit only as many expired sessions as are needed.
         match (self.all.len() + opening + 1).checked_sub(sessions_max) {
             None | Some(0) => true,
             Some(excess) => ended.take(excess).count() == excess,
         }
     }
 
-    /// What a request is, at this time of the log.
+    /// Looks up a request at log time `time`.
     pub(super) fn judge(&self, once: &Once, time: u64) -> Judgement {
         let session = self.all.get(&once.session.key());
         let session = session.filter(|s| s.term == once.session.at.term && time < s.ends());
@@ -181,7 +184,7 @@ impl Sessions {
         Judgement::New
     }
 
-    /// What the entry of a batch says of these requests, which have run at this time of the log.
+    /// Builds the session records for a batch that ran at log time `time`.
     pub(super) fn records(
         &self,
         time: u64,
@@ -197,7 +200,7 @@ impl Sessions {
                 Delivery::Plain | Delivery::Begins | Delivery::Finishes(_, None) => {}
                 Delivery::Opens if outcome.is_ok() => records.opened.push(time_to_live),
                 Delivery::Opens => {}
-                // It was not run, and may be, by the owner.
+                // A caretaker rejected it. Do not cache that, because the owner may still run it.
                 Delivery::Once(_) if is_for_the_owner(outcome) => {}
                 Delivery::Once(once) | Delivery::Finishes(_, Some(once)) => {
                     let key = once.session.key();
@@ -220,11 +223,11 @@ impl Sessions {
                 }
             }
         }
-        // An entry without any says nothing of the time either.
+        // An entry without session updates does not carry the log time either.
         if records.is_empty() { Records::default() } else { records }
     }
 
-    /// An entry is given to the copy: what becomes of the notes is added to those.
+    /// Applies an entry's session records, and adds the changed metadata records to `notes`.
     pub(super) fn apply(
         &mut self,
         at: Position,
@@ -290,11 +293,11 @@ fn is_for_the_owner(outcome: &Outcome) -> bool {
 
 fn encode(outcome: &Outcome) -> Bytes {
     let bytes = postcard::to_allocvec(outcome);
-    bytes.unwrap_or_else(|e| unreachable!("answers always encode: {e}")).into()
+    bytes.unwrap_or_else(|e| unreachable!("responses always encode: {e}")).into()
 }
 
-/// What is kept of an answer for which there is no room: nothing of one that was done, and that it
-/// failed of one that was not, which must never be taken for done.
+/// The short form of a response that is too large to cache: empty for a success, and the error
+/// without its message for a failure, which must never be mistaken for a success.
 fn in_short(outcome: &Outcome) -> Bytes {
     match outcome {
         Ok(_) => Bytes::new(),
@@ -306,17 +309,21 @@ fn told(kept: &Kept) -> Told {
     match decode(&kept.answer) {
         Some(Ok(rows)) => Told::Rows(rows),
         Some(Err(error)) if error.message.is_empty() => {
-            let message = "it failed, and why was not kept".to_owned();
+            let message =
+                "the request failed earlier, and its error message was not retained".to_owned();
             Told::Sql(SqlError { message, ..error })
         }
         Some(Err(error)) => Told::Sql(error),
         None if kept.answer.first() == Some(&FAILED) => Told::Sql(SqlError {
             kind: SqlErrorKind::Engine,
             code: 0,
-            message: "it failed, and only a later release of Quorate can say why".to_owned(),
+            message:
+                "the request failed earlier with an error that only a newer Quorate release can \
+                 decode"
+                    .to_owned(),
             statement: 0,
         }),
-        // That it was done is known all the same.
+        // The response is unavailable, but the request is known to have succeeded.
         None => Told::Refused(ShardError::AlreadyDone { at: kept.at }),
     }
 }
@@ -326,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_that_only_a_later_release_can_read_is_no_success() {
+    fn undecodable_cached_error_is_not_reported_as_success() {
         let error = SqlError {
             kind: SqlErrorKind::Constraint,
             code: 19,
@@ -336,7 +343,7 @@ mod tests {
         let mut answer = encode(&Err(error.clone())).to_vec();
         let kept = |answer: &[u8]| Kept { at: Position::default(), answer: answer.to_vec().into() };
         assert!(matches!(told(&kept(&answer)), Told::Sql(known) if known == error));
-        // Its kind, behind the byte that says that it failed, is one that is not known here.
+        // Replace the error kind, which follows the failure tag, with an unknown one.
         answer[1] = 99;
         let Told::Sql(error) = told(&kept(&answer)) else { panic!("{:?}", told(&kept(&answer))) };
         assert_eq!(error.kind, SqlErrorKind::Engine);

@@ -1,8 +1,9 @@
-//! An engine that does not answer: its disk hangs without an error, or its thread does.
+//! Detects an engine that stops responding because its disk or thread hangs.
 //!
-//! An owner of such a copy can write nothing, though its log may well go on. It ails like one whose disk
-//! is full: it says so, hands over, and takes nothing back before the engine has answered. What the engine
-//! was running is in no log, so whoever asked for it can ask somebody else.
+//! The owner of such a copy cannot write, although its Raft log may still work. It is treated like
+//! an owner with a full disk: it reports a write fault, transfers leadership, and does not take it
+//! back until the engine responds. The transactions being executed are in no log, so clients can
+//! safely retry them elsewhere.
 
 use std::time::Duration;
 
@@ -12,14 +13,14 @@ use crate::engine::Fault;
 use crate::marks::sometimes;
 use crate::time::Time;
 
-/// A call that takes longer is not believed to be at work: a transaction may run for half as long.
+/// A call that takes longer than this is considered stalled. Twice the transaction time limit.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(20);
-/// A copy that applies one call for longer is a bad owner. It is none that is broken: an index takes as long
-/// there as it took the owner.
+/// A copy whose apply call takes longer than this is a poor choice of owner. It is not broken:
+/// building an index takes as long on a follower as it did on the owner.
 const APPLIES_WITHIN: Duration = Duration::from_secs(2);
 
 impl Shard {
-    /// Looks how long an owner has waited for its engine.
+    /// Checks whether the engine is slow or stalled.
     pub(super) fn watch_engine(&mut self) {
         let now = self.now;
         if self.follow.orders.is_empty() {
@@ -37,29 +38,28 @@ impl Shard {
         sometimes!(EngineSilent);
         self.follow.silent = true;
         let waited = now.since(self.follow.answered).as_secs();
-        let reason = format!("nothing has come of what it was asked for {waited} s ago");
+        let reason = format!("the SQL engine has not responded for {waited} s");
         self.ails.get_or_insert((now, Fault::Io(reason)));
     }
 
-    /// Whether the copy has been applying something for long, so that another should own the shard if it can: also
-    /// between two such calls.
+    /// Whether the copy is busy with slow apply calls, so that another server should own the shard
+    /// if possible. Stays true between two such calls.
     #[must_use]
     pub fn applies_long(&self, now: Time) -> bool {
         self.follow.busy.is_some() || self.has_long_call(now)
     }
 
-    /// Whether its engine applies entries just now.
     fn applies(&self) -> bool {
         matches!(self.follow.orders.front(), Some(Order::Apply { .. }))
     }
 
     fn has_long_call(&self, now: Time) -> bool {
-        // One that fails is opened again, and says so when it goes on.
+        // A failing copy is reopened and reported through its write fault instead.
         let at_work = self.applies() && self.copy == CopyState::Open && self.ails.is_none();
         at_work && now.since(self.follow.answered) >= APPLIES_WITHIN
     }
 
-    /// What cannot be split may run until its request ends, which may be in an hour.
+    /// An indivisible statement may run until its request's deadline, which can be an hour away.
     fn may_run_until(&self) -> Time {
         match self.follow.orders.front() {
             Some(Order::Execute { writes, .. }) => match &writes[..] {
@@ -70,13 +70,13 @@ impl Shard {
         }
     }
 
-    /// The engine has carried out a call, or has none.
+    /// Records that the engine has completed a call or is idle.
     pub(super) fn engine_answers(&mut self) {
         (self.follow.answered, self.follow.silent) = (self.now, false);
     }
 
-    /// Answers those whose transactions the engine runs. Nothing of these is in the log, and when it is
-    /// done with them they are undone.
+    /// Fails the requests that the engine is executing. They are not in the log, and are rolled
+    /// back when the engine responds.
     pub(super) fn send_away_running(&mut self, error: &ShardError) {
         let mut running = Vec::new();
         for order in &mut self.follow.orders {

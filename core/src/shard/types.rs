@@ -10,34 +10,34 @@ use crate::configuration::ShardRef;
 use crate::engine::{ContentHash, Outcome, Position};
 use crate::ids::{ClusterId, DatabaseId, Index, LogId, NodeId, Term};
 
-/// Names a shard in all clusters and for all time.
+/// Identifies a shard across all clusters. Never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct ShardId {
-    /// The cluster: log numbers are each cluster's own.
+    /// The cluster. Log ids are unique only within a cluster.
     pub cluster: ClusterId,
-    /// Its database: another one of the same name has another id.
+    /// The database. A database recreated under the same name has a different id.
     pub database: DatabaseId,
-    /// Its log, which no other shard of the cluster ever has.
+    /// The shard's log. Log ids are never reused within a cluster.
     pub log: LogId,
 }
 
 impl ShardId {
-    /// That of a shard of a configuration.
+    /// The id of a configured shard.
     #[must_use]
     pub fn of(shard: ShardRef<'_>) -> Self {
         Self { cluster: shard.document.cluster, database: shard.database.id, log: shard.shard.log }
     }
 }
 
-/// Names an interactive transaction in all clusters and for all time.
+/// Identifies an interactive transaction across all clusters. Never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct TransactionId {
-    /// Where it was begun. Terms and numbers begin anew with each log, and a database may be made anew
-    /// under the name of one that was dropped.
+    /// The shard. Needed because terms and numbers restart with each log, and a dropped database
+    /// may be recreated under the same name.
     pub shard: ShardId,
     /// The term of the owner that began it.
     pub term: Term,
-    /// Its number, which that owner has not used in that term.
+    /// Unique within that term.
     pub number: u64,
 }
 
@@ -47,15 +47,14 @@ impl fmt::Display for TransactionId {
     }
 }
 
-/// Names a staged file: the term of the leader that has it staged, and a number that it has not used
-/// in that term.
+/// Identifies a staged file.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
 )]
 pub struct StageId {
-    /// The leader's term.
+    /// The term of the leader that staged it.
     pub term: Term,
-    /// Its number.
+    /// Unique within that term.
     pub number: u64,
 }
 
@@ -65,107 +64,106 @@ impl fmt::Display for StageId {
     }
 }
 
-/// A file that was handed to a node, to be the content of a shard.
+/// A file that was uploaded to a node in order to restore a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Upload {
-    /// Which node has it.
+    /// The node that has the file.
     pub node: NodeId,
-    /// How that node calls it; never used twice.
+    /// The upload's number on that node. Never reused.
     pub number: u64,
 }
 
-/// Names a mark: the term of the leader that put it, and a number that it has not used in that term.
+/// Identifies a verification mark.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
 )]
 pub struct Mark {
-    /// The leader's term.
+    /// The term of the leader that staged it.
     pub term: Term,
-    /// Its number.
+    /// Unique within that term.
     pub number: u64,
 }
 
-/// Why there is no hash of a copy.
+/// Why a copy's hash is unavailable.
 #[derive(Clone, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 pub enum NoHash {
-    /// Its server is not in reach.
-    #[error("not in reach")]
+    /// Its server is unreachable.
+    #[error("unreachable")]
     OutOfReach,
-    /// It did not come to the mark in time, or took too long to read itself.
-    #[error("no answer in time")]
+    /// It did not reach the mark or finish hashing in time.
+    #[error("timed out")]
     TooLate,
-    /// The server holds no such copy, or is asked to compare too much at once.
-    #[error("it cannot be asked now")]
+    /// The server has no such copy, or has too many comparisons in progress.
+    #[error("busy, or holds no copy")]
     NotNow,
     /// The copy cannot be read.
     #[error("{0}")]
     Failed(String),
 }
 
-/// What a copy is at a mark.
+/// The result of hashing a copy at a mark.
 pub type Hashed = Result<ContentHash, NoHash>;
 
-/// Bytes of the kept answers of one session, by default: DESIGN §7.
+/// Default limit on the bytes of cached responses per session.
 pub(super) const SESSION_BYTES_MAX: usize = 64 * 1024;
 
-/// Names a session of a shard's log; never used twice in one log of one cluster.
+/// Identifies a session. Unique within one log of one cluster.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
 )]
 pub struct SessionId {
     /// The entry that opened it.
     pub at: Position,
-    /// Which of those that this entry opened.
+    /// Distinguishes sessions opened by the same entry.
     pub number: u8,
 }
 
 impl SessionId {
-    /// Under which key a copy notes it.
+    /// The key of the session's metadata record.
     #[must_use]
     pub fn key(self) -> u64 {
         key(self.at.index, self.number)
     }
 }
 
-/// Under which key a session is noted. Indexes stay far below the bits that go.
+/// The metadata key for a session. Log indexes never reach the 8 bits that are shifted out.
 pub(super) fn key(index: Index, number: u8) -> u64 {
     index.0 << 8 | u64::from(number)
 }
 
-/// Makes sure that a request is done once, however often it is sent.
+/// Identifies a request within a session, so that it is applied exactly once despite retries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Once {
-    /// The cluster that the session was opened in: in another one a log and an entry of it may bear the
-    /// same numbers.
+    /// The cluster in which the session was opened. Other clusters may use the same log id and
+    /// position.
     pub cluster: ClusterId,
-    /// The log that has the session.
+    /// The log that contains the session.
     pub log: LogId,
-    /// Which session.
+    /// The session.
     pub session: SessionId,
-    /// Names the request in it; never used for another one. Above `acknowledged`.
+    /// The request's sequence number. Unique within the session and greater than `acknowledged`.
     pub sequence: u64,
-    /// All requests up to this sequence have been answered, and are not asked for again.
+    /// The client has the responses up to this sequence number and will not retry those requests.
     pub acknowledged: u64,
 }
 
-/// What is to be done about a request that comes twice.
+/// The kind of a write request, which determines how duplicates are handled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Delivery {
-    /// Nothing: when its outcome is not known, whoever asked has to look.
+    /// A write without deduplication. If its outcome is unknown, the client has to check.
     #[default]
     Plain,
-    /// It opens a session, and runs nothing.
+    /// Opens a session. Runs no statements.
     Opens,
-    /// It is done once.
+    /// A write that is applied exactly once.
     Once(Once),
-    /// It begins an interactive transaction, and runs nothing.
+    /// Begins an interactive transaction. Runs no statements.
     Begins,
-    /// It commits an interactive transaction, and runs nothing; once, if in a session.
+    /// Commits an interactive transaction, exactly once if a key is given. Runs no statements.
     Finishes(TransactionId, Option<Once>),
 }
 
 impl Delivery {
-    /// What makes sure that it is done once.
     pub(super) fn once(&self) -> Option<&Once> {
         match self {
             Self::Once(once) | Self::Finishes(_, Some(once)) => Some(once),
@@ -174,35 +172,35 @@ impl Delivery {
     }
 }
 
-/// A request of a session that has run.
+/// The log record of an executed session request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Ran {
-    /// In which session: [`SessionId::key`].
+    /// The session's [`SessionId::key`].
     pub key: u64,
-    /// Which request.
+    /// The request's sequence number.
     pub sequence: u64,
-    /// All requests of the session up to this sequence had been answered.
+    /// The client had acknowledged all responses up to this sequence number.
     pub acknowledged: u64,
-    /// [`Ran::outcome`], encoded; empty if there was no room for it.
+    /// The encoded [`Ran::outcome`]. Empty if a successful response was too large to cache.
     pub answer: Bytes,
 }
 
 impl Ran {
-    /// What it was answered; `None` if that is not kept.
+    /// The request's outcome, or `None` if it was not cached.
     #[must_use]
     pub fn outcome(&self) -> Option<Outcome> {
         decode(&self.answer)
     }
 }
 
-/// What an entry says of sessions.
+/// The session updates in a log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Records {
-    /// The log's time, in milliseconds.
+    /// The log time in milliseconds.
     pub time: u64,
-    /// How long each session that it opens lives without being used, in milliseconds.
+    /// The time to live, in milliseconds, of each session that the entry opens.
     pub opened: Vec<u64>,
-    /// What has run with it.
+    /// The session requests executed in the entry's batch.
     pub ran: Vec<Ran>,
 }
 
@@ -217,7 +215,7 @@ impl Records {
     }
 }
 
-/// `None`: there was no room for it, or a later version wrote it.
+/// Returns `None` if the response was not cached or has an unknown format.
 pub(super) fn decode(answer: &Bytes) -> Option<Outcome> {
     postcard::from_bytes(answer).ok()
 }

@@ -1,9 +1,10 @@
-//! Hashing the copy at a mark in its log, so that all copies can be compared at one position.
+//! Hashes the copy at a verification mark in the log, so that all copies can be compared at one
+//! position.
 //!
-//! A mark is an entry without content. Whoever compares asks each copy beforehand to expect it; a
-//! copy that comes to it in the order of its engine's calls has its content hashed as it is then,
-//! beside the writer. A mark that nobody has asked for is passed over: a log that is applied again,
-//! or by a new copy, is full of them.
+//! A mark is an entry without content. The node that runs the comparison first tells each copy to
+//! expect it. When a copy reaches an expected mark, it hashes its content at that point,
+//! concurrently with later writes. Unexpected marks are skipped, since log replay encounters many
+//! old ones.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,24 +14,24 @@ use crate::engine::{ContentHash, Fault};
 use crate::raft::ProposeError;
 use crate::time::Time;
 
-/// How many marks a copy expects at one time.
+/// Maximum number of marks that a copy expects at a time.
 const EXPECTED_MAX: usize = 16;
-/// How many hashes the engine is asked for at one time. One that hangs answers none, and nobody waits for long.
+/// Maximum number of hash calls in flight. Prevents them from piling up behind a stalled engine.
 const ASKED_MAX: usize = 8;
 
-/// Marks that somebody waits for.
+/// The verification marks that this copy expects.
 #[derive(Debug, Default)]
 pub(super) struct Verify {
     expected: BTreeMap<Mark, Expected>,
     done: VecDeque<(Mark, Hashed)>,
-    /// Hashes that the engine was asked for and has not answered, and in which epoch.
+    /// An epoch and the number of its hash calls in flight.
     asked: (u64, usize),
 }
 
 #[derive(Debug)]
 struct Expected {
     until: Time,
-    /// The engine is at it, in this epoch.
+    /// The epoch in which the hash call was issued, if it was.
     asked: Option<u64>,
 }
 
@@ -85,7 +86,7 @@ impl Verify {
             if let Some(reason) = &broken {
                 Some(NoHash::Failed(reason.clone()))
             } else if expected.asked.is_some() && expected.asked != open {
-                let reason = "the copy had to be opened again".to_owned();
+                let reason = "the copy had to be reopened".to_owned();
                 Some(NoHash::Failed(reason))
             } else {
                 (now >= expected.until).then_some(NoHash::TooLate)
@@ -101,8 +102,8 @@ impl Verify {
 }
 
 impl Shard {
-    /// Somebody wants to know the content at `mark`, and waits until `until`. The answer comes from
-    /// [`Shard::next_hash`], once.
+    /// Requests the content hash at `mark`, with the deadline `until`. [`Shard::next_hash`] returns
+    /// the result exactly once.
     pub fn expect_mark(&mut self, now: Time, mark: Mark, until: Time) {
         self.now = now;
         let broken = self.broken().map(Fault::to_string);
@@ -110,10 +111,10 @@ impl Shard {
         self.drive();
     }
 
-    /// Puts a mark into the log.
+    /// Proposes a verification mark.
     ///
     /// # Errors
-    /// [`ShardError::NotOwner`] or [`ShardError::Busy`]: no mark was put.
+    /// [`ShardError::NotOwner`] or [`ShardError::Busy`]: nothing was appended.
     pub fn put_mark(&mut self, now: Time, mark: Mark) -> Result<(), ShardError> {
         self.now = now;
         let put = match self.raft.is_settled_leader() {
@@ -128,19 +129,20 @@ impl Shard {
         }
     }
 
-    /// What has come of an expected mark.
+    /// The next result for an expected mark.
     pub fn next_hash(&mut self) -> Option<(Mark, Hashed)> {
         self.verify.done.pop_front()
     }
 
-    /// The copy holds everything before `mark` and nothing behind it.
+    /// Starts hashing if `mark` is expected. All earlier entries, and no later ones, have been
+    /// submitted to the engine.
     pub(super) fn at_mark(&mut self, mark: Mark) {
         if self.verify.begin_hash(mark, self.follow.epoch) {
             self.call(CallKind::Hash(mark, self.terms.hash_scope));
         }
     }
 
-    /// Gives up on marks that will not be reached in time, or not any more.
+    /// Fails expected marks that have timed out or can no longer be hashed.
     pub(super) fn sweep_marks(&mut self) {
         let broken = self.broken().map(Fault::to_string);
         let open = (self.copy == CopyState::Open).then_some(self.follow.epoch);

@@ -1,4 +1,4 @@
-//! Batches of transactions on their way to becoming an entry.
+//! The owner's write path: batches transactions, executes them and proposes their effects.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::marks::sometimes;
 use crate::raft::{Membership, ProposeError};
 use crate::time::Time;
 
-/// One transaction that has run, and what came of it.
+/// An executed request and its outcome.
 #[derive(Clone, Debug)]
 pub(super) struct Run {
     pub id: RequestId,
@@ -25,65 +25,65 @@ pub(super) struct Run {
     pub told: Told,
 }
 
-/// Transactions that have run together.
+/// Transactions that were executed together.
 #[derive(Debug)]
 pub(super) struct Batch {
-    /// The entry that they became; where the copy stood, if they changed nothing.
+    /// The batch's log entry, or the copy's position if the batch changed nothing.
     pub at: Position,
     pub runs: Vec<Run>,
-    /// Bytes of its effects.
+    /// The size of its effects.
     pub bytes: u64,
-    /// What sessions have to remember of it.
+    /// Its session updates.
     pub records: Records,
 }
 
 impl Batch {
-    /// One request that nothing is run for.
+    /// A batch for a single request that needs no execution.
     fn of(at: Position, write: &Write, told: Told) -> Self {
         let runs = vec![Run { id: write.id, deadline: write.deadline, told }];
         Self { at, runs, bytes: 0, records: Records::default() }
     }
 
-    /// Whether the engine has a transaction open for it: it has changed something.
+    /// Whether the batch changed something, so that the engine has a transaction open for it.
     pub(super) fn is_open(&self) -> bool {
         self.bytes > 0
     }
 }
 
-/// A batch that is committed, and held by fewer than the write quorum asks for.
+/// A committed batch that has not reached the write quorum yet.
 #[derive(Debug)]
 pub(super) struct Awaiting {
     pub batch: Batch,
-    /// Whose copies count: those of the membership that governs the entry, which the log may have
-    /// cut by the time they hold it.
+    /// The membership that governs the entry. Stored here because the entry may be compacted before
+    /// the quorum is reached.
     pub membership: Membership,
 }
 
-/// What waits at an owner.
+/// The owner's pending writes, by stage.
 #[derive(Debug, Default)]
 pub(super) struct Writer {
-    /// Not run yet.
+    /// Not executed yet.
     pub queue: VecDeque<Write>,
-    /// Run, appended, and open in the engine, if it changed anything, until the entry is committed.
+    /// Executed and appended. Any changes stay open in the engine until the entry is committed.
     pub open: Option<Batch>,
-    /// Appended, and no longer open: whether the entry is ever committed will show. An owner that was
-    /// deposed and elected again may have had several at one index, each in another term.
+    /// Appended and then rolled back locally; the entry may still commit. Keyed by position because
+    /// a re-elected owner may have several batches at one index, in different terms.
     pub unresolved: BTreeMap<Position, Batch>,
-    /// Committed, but not yet on as many copies as the write quorum asks for.
+    /// Committed, but waiting for the write quorum.
     pub awaiting: BTreeMap<Index, Awaiting>,
-    /// The interactive transaction that is open. Then nothing else is, nor is anything run.
+    /// The open interactive transaction. It excludes all other writes.
     pub interactive: Option<Interactive>,
-    /// Those that were.
+    /// Recently ended interactive transactions.
     pub past: Past,
-    /// A hand-over waits for the interactive transaction.
+    /// A leadership transfer is waiting, so no new interactive transaction may begin.
     pub hands_over: bool,
     pub schema_gate: SchemaGate,
-    /// The log's time when this term began here, and when that was.
+    /// A term, with the log time and the local time at which its log clock started.
     clock: Option<(Term, u64, Time)>,
 }
 
 impl Shard {
-    /// A transaction that may write. Its answer comes from [`Shard::next_reply`], by its deadline.
+    /// Runs a transaction that may write. [`Shard::next_reply`] returns the reply by its deadline.
     pub fn write(&mut self, now: Time, write: Write) {
         self.now = now;
         let elsewhere =
@@ -95,7 +95,8 @@ impl Shard {
             if self.writer.queue.len() >= self.limits.queue_max {
                 self.fail(write.id, ShardError::Busy);
             } else if let Delivery::Finishes(..) = write.delivery {
-                // It runs nothing: it is told at once, before another one is begun.
+                // It runs no statements, so answer it before another interactive transaction
+                // begins.
                 self.writer.queue.push_front(write);
             } else {
                 self.writer.queue.push_back(write);
@@ -104,7 +105,8 @@ impl Shard {
         self.drive();
     }
 
-    /// Runs what has gathered, if the copy holds every entry of its log, one of this term included.
+    /// Executes queued writes, provided that the engine has been given every entry in the log,
+    /// including one from this term.
     pub(super) fn start_batch(&mut self) {
         if self.sealed {
             let error = self.not_owner();
@@ -126,7 +128,7 @@ impl Shard {
             return;
         }
         if let Some(error) = self.out_of_reach() {
-            // Whoever has just been elected has not heard from all who are there.
+            // A new leader may not have heard from all reachable voters yet.
             if self.now.since(self.office_since) < self.limits.patience {
                 return;
             }
@@ -148,8 +150,8 @@ impl Shard {
         self.call(CallKind::Execute(batch, limits));
     }
 
-    /// What a batch may take. One that cannot be split, and is alone in its batch, has all the time that is
-    /// left for its request: an index of a large table would never come to be otherwise.
+    /// The limits for a batch. An indivisible transaction runs alone and may use all the time until
+    /// its deadline; otherwise an index on a large table could never be built.
     fn sql_limits(&self, writes: &[Write]) -> SqlLimits {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let usual = SqlLimits::default();
@@ -163,8 +165,8 @@ impl Shard {
         SqlLimits { rights: self.rights(), time_ms, batch_ms, ..usual }
     }
 
-    /// The log's time, as a leader: from where it stood when its term began it goes on at the pace of
-    /// this node's clock.
+    /// The leader's log time in milliseconds. It continues from its value at the start of the term
+    /// and advances with this node's clock.
     pub(super) fn log_time(&mut self) -> u64 {
         let (term, now, stands) = (self.raft.term(), self.now, self.sessions.time());
         let clock = self.writer.clock.filter(|(of, ..)| *of == term);
@@ -173,9 +175,9 @@ impl Shard {
         began_at.saturating_add(went).max(stands)
     }
 
-    /// Takes from the queue what is to be run together, up to an interactive transaction that begins, or to
-    /// one that cannot be split: that runs alone, for it may take long. Whoever is known to have run is
-    /// answered; what came twice waits for what becomes of the first.
+    /// Takes the next batch from the queue. The batch ends before an interactive transaction, and
+    /// an indivisible transaction runs alone because it may be slow. Requests that have already run
+    /// are answered from their session. A duplicate within the batch stays queued.
     fn pick(&mut self, time: u64) -> Vec<Write> {
         let (mut picked, mut later) = (Vec::new(), VecDeque::new());
         let (mut claimed, mut opens) = (BTreeSet::new(), 0);
@@ -220,8 +222,7 @@ impl Shard {
         picked
     }
 
-    /// Whether a request has not run yet, as far as its session knows, at this time of the log.
-    /// Otherwise it is answered.
+    /// Returns true if the request has not run yet according to its session. Otherwise answers it.
     pub(super) fn is_new(&mut self, write: &Write, time: u64) -> bool {
         let Some(once) = write.delivery.once() else { return true };
         match self.sessions.judge(once, time) {
@@ -240,7 +241,7 @@ impl Shard {
         false
     }
 
-    /// A leader whose copy is of no use, and from whom nobody could take over, says why.
+    /// Fails waiting requests if this leader's copy is unusable and no peer could take over.
     pub(super) fn refuse_if_broken(&mut self) {
         let reason = self.broken().or(self.ails());
         let Some(reason) = reason.map(ToString::to_string) else { return };
@@ -259,8 +260,8 @@ impl Shard {
         }
     }
 
-    /// Whether too few voters are in reach for the write quorum: then nothing is run that could not
-    /// be acknowledged.
+    /// Returns an error if too few voters are reachable for the write quorum. Writes that could not
+    /// be acknowledged are not run.
     pub(super) fn out_of_reach(&self) -> Option<ShardError> {
         let membership = self.raft.membership();
         let halves = std::iter::once(&membership.incoming).chain(&membership.outgoing);
@@ -279,10 +280,10 @@ impl Shard {
         None
     }
 
-    /// The engine has run a batch: its effects become an entry, or it is undone.
+    /// Proposes the effects of an executed batch, or rolls it back.
     pub(super) fn on_executed(&mut self, executed: Executed) {
         let Some(Order::Execute { mut writes, term, time }) = self.follow.orders.pop_front() else {
-            unreachable!("calls are answered in order");
+            unreachable!("engine responses arrive in call order");
         };
         let given_up = writes.is_empty();
         let Executed { mut outcomes, effects } = executed;
@@ -292,7 +293,7 @@ impl Shard {
         let deposed = term != self.raft.term() || !self.raft.is_leader();
         sometimes!(deposed, DeposedWhileRunning);
         if deposed || given_up {
-            // Nothing was appended: whoever leads now runs it.
+            // Nothing was appended, so the current leader can safely run the writes again.
             self.undo(!effects.is_empty());
             self.requeue(writes);
             self.send_away_if_deposed();
@@ -338,7 +339,7 @@ impl Shard {
         self.writer.open = Some(batch);
     }
 
-    /// What was not run, or not appended, is the first to be run.
+    /// Returns writes that were not appended to the head of the queue.
     pub(super) fn requeue(&mut self, writes: Vec<Write>) {
         for write in writes.into_iter().rev() {
             self.note_undone(&write);
@@ -353,12 +354,12 @@ impl Shard {
         }
     }
 
-    /// What is open may not become the entry that it was appended as: it is undone. Should the entry
-    /// be committed after all, it is applied like any other.
+    /// Rolls back the open transaction because its entry may not commit. If the entry commits after
+    /// all, it is applied from the log like any other.
     pub(super) fn undo_open(&mut self) {
         if !faults::active(faults::Fault::InteractiveOverATerm) {
             sometimes!(self.writer.interactive.is_some(), InteractiveCut);
-            self.end_interactive("the owner of the shard has changed since it was begun");
+            self.end_interactive("the shard's owner changed after the transaction began");
         }
         if faults::active(faults::Fault::OpenOverATerm) {
             return;
@@ -370,7 +371,7 @@ impl Shard {
         }
     }
 
-    /// The batch's entry is in the log, and will be committed or replaced.
+    /// Keeps a batch whose entry is in the log until that entry is committed or overwritten.
     pub(super) fn leave_open(&mut self, batch: Batch) {
         self.writer.unresolved.insert(batch.at, batch);
     }
@@ -382,13 +383,13 @@ impl Shard {
     }
 }
 
-/// What each is to be told. What only the owner may do is `away` here: it may be done later, so it is
-/// never said to be final.
+/// Pairs each write with its outcome. Owner-only errors are replaced by `away`, which is not final
+/// because the static owner may still run the request.
 fn runs(writes: &[Write], outcomes: Vec<Outcome>, away: impl Fn() -> ShardError) -> Vec<Run> {
     let mut opened = 0..=u8::MAX;
     let run = |(write, outcome): (&Write, Outcome)| {
         let told = match (outcome, write.delivery) {
-            // No more are picked than have a number.
+            // `pick` admits at most 256 session openings per batch.
             (Ok(_), Delivery::Opens) => Told::Session(opened.next().unwrap_or_default()),
             (Ok(rows), _) => Told::Rows(rows),
             (Err(error), _) if error.kind == SqlErrorKind::OwnerOnly => Told::Refused(away()),

@@ -1,4 +1,5 @@
-//! What a packet is for, told from its first bytes: for whoever counts packets without reading them.
+//! Classifies packets from their first bytes, so that traffic can be counted and prioritized
+//! without decoding it.
 
 use super::{Packet, Request};
 use crate::packet_kind::PacketKind;
@@ -6,11 +7,10 @@ use crate::protocol::Protocol;
 use crate::raft::Body;
 
 impl PacketKind {
-    /// What an encoded packet is for. It looks at some 30 bytes at most, and does not say that the rest
-    /// is well formed.
+    /// Classifies an encoded packet from about its first 30 bytes, without validating the rest.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
-        // An enum is encoded as its variant's number, below 128 in one byte.
+        // An enum is encoded as its variant index, which takes one byte below 128.
         let Some((variant, rest)) = bytes.split_first() else { return Self::Unknown };
         match variant {
             0..=3 | 18..=20 => Self::Links,
@@ -26,7 +26,7 @@ impl PacketKind {
         }
     }
 
-    /// Of a message of a log: behind cluster, log and term stands what it is.
+    /// Classifies a Raft message by the variant index that follows its cluster, log and term.
     fn of_log(bytes: &[u8]) -> Self {
         let body = after_number(bytes).and_then(after_number).and_then(after_number);
         match body.and_then(<[u8]>::first) {
@@ -40,7 +40,7 @@ impl PacketKind {
     }
 }
 
-/// What follows an integer of variable length, of at most 128 bits.
+/// Skips a varint of up to 128 bits.
 fn after_number(bytes: &[u8]) -> Option<&[u8]> {
     const BYTES_MAX: usize = 19;
     let last = bytes.iter().take(BYTES_MAX).position(|byte| byte & 0x80 == 0)?;
@@ -48,7 +48,7 @@ fn after_number(bytes: &[u8]) -> Option<&[u8]> {
 }
 
 impl Packet {
-    /// What a peer must speak to understand it.
+    /// The protocol version that a peer needs to decode this packet.
     #[must_use]
     pub fn protocol(&self) -> Protocol {
         match self {
@@ -64,7 +64,7 @@ impl Packet {
         }
     }
 
-    /// What it is for.
+    /// The packet's category.
     #[must_use]
     pub fn kind(&self) -> PacketKind {
         match self {

@@ -1,12 +1,12 @@
-// Colours: names of what has one, and the values of the style sheet.
+// Colours: the colour name of each category, and their values from the style sheet.
 
 const GROUP_COLORS = ["elections", "links", "copies", "requests", "sql", "client", "entries", "acks", "beats", "announce"];
 const ROLE_COLORS = ["follower", "preCandidate", "candidate", "leader", "learner"];
 const ROLE_LETTERS = ["F", "P", "C", "L", "Ln"];
 const COPY_COLORS = ["copyNone", "copyMissing", "copySync", "copyOnline", "copyBackup", "copyOffline"];
-const BECAME_COLORS = ["dim", "good", "warn", "unknown"];
+const OUTCOME_COLORS = ["dim", "good", "warn", "unknown"];
 
-// The colours of the style sheet, by names in camel case.
+// Reads the style sheet's colours, keyed by camel-case name.
 function palette() {
   const style = getComputedStyle(document.documentElement);
   const names = ["bg", "panel", "ink", "dim", "line", "lane", "lane-other", "grid", "down", "hatch", "accent", "select", "good",

@@ -1,15 +1,15 @@
-// What a person can do: move, zoom, step, filter and search, with pointer, keys and buttons.
+// Mouse, keyboard and button controls for panning, zooming, stepping, filtering and searching.
 
 const KEYS = [
-  ["← →", "move in time"], ["↑ ↓", "move up and down"], ["+ −", "zoom"], ["0", "the whole run"], ["n p", "the next event, the one before"],
-  ["c", "narrow rows, or wide ones with text"], ["v", "where the invariant is broken"], ["/", "search"], ["Escape", "choose nothing, clear the search"], ["wheel", "zoom where the pointer is"],
-  ["Shift + wheel", "move in time"], ["Ctrl + wheel", "move up and down"], ["drag", "move"], ["double click", "zoom in there"],
+  ["← →", "pan"], ["↑ ↓", "scroll"], ["+ −", "zoom"], ["0", "show the whole run"], ["n p", "next or previous event"],
+  ["c", "toggle compact rows"], ["v", "jump to the violation"], ["/", "search"], ["Escape", "clear the selection and the search"], ["wheel", "zoom at the pointer"],
+  ["Shift + wheel", "pan"], ["Ctrl + wheel", "scroll"], ["drag", "pan and scroll"], ["double click", "zoom in at the pointer"],
 ];
 
 class Controls {
   constructor(view) {
     this.view = view;
-    this.drags = null;
+    this.drag = null;
     this.canvas();
     this.keys();
     this.buttons();
@@ -41,26 +41,26 @@ class Controls {
       if (event.button !== 0) return;
       canvas.setPointerCapture(event.pointerId);
       const { x, y } = place(event);
-      this.drags = { x, y, from: this.scene.from, to: this.scene.to, scroll: this.scene.scroll, far: false };
+      this.drag = { x, y, from: this.scene.from, to: this.scene.to, scroll: this.scene.scroll, far: false };
     });
     canvas.addEventListener("pointermove", (event) => {
       const { x, y } = place(event), { scene } = this;
-      if (!this.drags) return this.hover(x, y);
-      const dx = x - this.drags.x, dy = y - this.drags.y;
-      this.drags.far ||= Math.hypot(dx, dy) > 4;
-      if (!this.drags.far) return;
-      canvas.classList.add("drags");
-      scene.scroll = this.drags.scroll - dy;
-      scene.show(this.drags.from - dx / scene.scale, this.drags.to - dx / scene.scale);
+      if (!this.drag) return this.hover(x, y);
+      const dx = x - this.drag.x, dy = y - this.drag.y;
+      this.drag.far ||= Math.hypot(dx, dy) > 4;
+      if (!this.drag.far) return;
+      canvas.classList.add("dragging");
+      scene.scroll = this.drag.scroll - dy;
+      scene.show(this.drag.from - dx / scene.scale, this.drag.to - dx / scene.scale);
       this.view.moved();
     });
     const drop = (event) => {
-      canvas.classList.remove("drags");
-      if (this.drags && !this.drags.far && event.type === "pointerup") {
+      canvas.classList.remove("dragging");
+      if (this.drag && !this.drag.far && event.type === "pointerup") {
         const { x, y } = place(event);
         this.view.choose(this.scene.hit(x, y), false);
       }
-      this.drags = null;
+      this.drag = null;
     };
     canvas.addEventListener("pointerup", drop);
     canvas.addEventListener("pointercancel", drop);
@@ -73,9 +73,9 @@ class Controls {
 
   hover(x, y) {
     const { drawing } = this.view;
-    // Where there is too much to be told apart nothing is pointed out.
+    // Skip hit testing when too many events are visible to tell them apart.
     const id = drawing.seen > 40_000 ? null : this.scene.hit(x, y);
-    drawing.canvas.classList.toggle("points", id !== null);
+    drawing.canvas.classList.toggle("hovering", id !== null);
     const lane = this.scene.laneUnder(y);
     drawing.canvas.title = id !== null ? this.view.detail.summary(id).slice(0, 200) : x < GUTTER && x >= 0 && lane ? lane.head.title : "";
     if (id !== drawing.hovered) {
@@ -122,7 +122,7 @@ class Controls {
     });
   }
 
-  // In and out around what is chosen, if it is in sight.
+  // Zooms around the selected event if it is visible, otherwise around the centre.
   zoom(factor) {
     const { scene } = this, t = this.view.run.timeOf(scene.selected);
     scene.zoom(factor, t !== null && t >= scene.from && t <= scene.to ? t : undefined);
@@ -180,7 +180,7 @@ class Controls {
       boxes.forEach((box) => { if (!box.checked) hidden.add(Number(box.value)); });
       const { filter } = this.scene;
       const some = of === "kinds" ? filter.kinds.size + filter.groups.size : hidden.size;
-      document.getElementById(of).classList.toggle("some", some > 0);
+      document.getElementById(of).classList.toggle("filtered", some > 0);
       this.view.filtered();
     };
     const set = (checked) => () => { boxes.forEach((box) => { box.checked = checked; }); apply(); };
@@ -212,11 +212,11 @@ class Controls {
     };
     this.view.run.roles.forEach((role, i) => line(ROLE_COLORS[i], `${role} (${ROLE_LETTERS[i]})`));
     this.view.run.copies.forEach((copy, i) => line(COPY_COLORS[i], `copy: ${copy}`));
-    line("fault", "a fault, as long as it lasts");
-    line("pause", "process stopped (hatched)");
+    line("fault", "active fault");
+    line("pause", "process paused (hatched)");
     line("down", "process down (hatched)");
-    BECAME.forEach((became, i) => line(BECAME_COLORS[i], `asked: ${became}`));
-    line("bad", "✗ a message is lost");
+    REQUEST_OUTCOMES.forEach((outcome, i) => line(OUTCOME_COLORS[i], `request: ${outcome}`));
+    line("bad", "✗ lost message");
     return list;
   }
 

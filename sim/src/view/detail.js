@@ -1,7 +1,7 @@
-// What is told of the event that is chosen, of those around it, and of all hosts at that moment.
+// The detail panel: the selected event, its neighbours, and the state of all hosts at that time.
 
 const AROUND = 9;
-const STORY_MAX = 500;
+const KEY_EVENTS_MAX = 500;
 
 function element(name, properties = {}, ...children) {
   const made = Object.assign(document.createElement(name), properties);
@@ -10,9 +10,9 @@ function element(name, properties = {}, ...children) {
 }
 
 class Detail {
-  constructor(scene, place, choose) {
+  constructor(scene, container, choose) {
     this.scene = scene;
-    this.place = place;
+    this.container = container;
     this.choose = choose;
   }
 
@@ -24,10 +24,10 @@ class Detail {
     const run = this.run, place = Number(id.slice(1));
     if (id[0] === "m") return run.messageKinds[run.messages.kind[place]][0];
     if (id[0] === "p") return run.kinds[run.points.kind[place]];
-    return run.spans[place].outcome === NONE ? "fault" : "question";
+    return run.spans[place].outcome === NONE ? "fault" : "request";
   }
 
-  // An event in a line.
+  // A one-line description of an event.
   summary(id) {
     const run = this.run, place = Number(id.slice(1));
     if (id[0] === "m") {
@@ -45,34 +45,34 @@ class Detail {
     const { colors } = this.scene;
     if (id[0] === "m") return colors[GROUP_COLORS[run.messages.group[place]]];
     if (id[0] === "p") return colors[markOf(run.points.kind[place]).color];
-    return colors[run.spans[place].outcome === NONE ? "fault" : BECAME_COLORS[run.spans[place].outcome]];
+    return colors[run.spans[place].outcome === NONE ? "fault" : OUTCOME_COLORS[run.spans[place].outcome]];
   }
 
   show() {
     const id = this.scene.selected;
-    this.place.replaceChildren(...(id === null ? this.nothing() : this.event(id)));
-    this.place.scrollTop = 0;
+    this.container.replaceChildren(...(id === null ? this.overview() : this.event(id)));
+    this.container.scrollTop = 0;
   }
 
-  nothing() {
+  overview() {
     const run = this.run;
     const parts = [];
-    if (run.broken) parts.push(...this.violation());
-    parts.push(element("p", { textContent: "Click on a mark, a line or a bar, or step through what is shown with n and p." }),
-      element("h3", { textContent: "What happened, in short" }), this.story());
+    if (run.failure) parts.push(...this.violation());
+    parts.push(element("p", { textContent: "Click on a mark, a line or a bar, or step through the visible events with n and p." }),
+      element("h3", { textContent: "Key events" }), this.keyEvents());
     return parts;
   }
 
-  // Processes, leaders of the cluster and faults, as far as they are shown.
-  story() {
+  // Lists the visible process events, coordinator elections and faults.
+  keyEvents() {
     const { points } = this.run, list = element("ul", { className: "around" });
-    let told = null, count = 0;
-    for (let i = 0; i < points.n && count < STORY_MAX; i++) {
+    let lastText = null, count = 0;
+    for (let i = 0; i < points.n && count < KEY_EVENTS_MAX; i++) {
       const leads = points.kind[i] === 1 && points.shard[i] === CONFIGURATION;
-      // A fault of many hosts is told once.
-      const again = points.kind[i] === 11 && points.text[i] === told;
+      // List a fault that affects several hosts only once.
+      const again = points.kind[i] === 11 && points.text[i] === lastText;
       if (!points.on[i] || again || !(leads || points.kind[i] === 0 || points.kind[i] >= 11)) continue;
-      told = points.text[i];
+      lastText = points.text[i];
       count++;
       const id = "p" + i, mark = element("i");
       mark.style.background = this.color(id);
@@ -87,14 +87,14 @@ class Detail {
   violation() {
     const { run } = this;
     const text = element("pre");
-    text.append(...this.text(run.broken.detail));
+    text.append(...this.text(run.failure.detail));
     const go = element("button", { type: "button", textContent: `at ${clock(run.violation)}` });
-    go.onclick = () => this.choose(this.broken());
-    return [element("h2", {}, "Broken: ", element("span", { className: "bad", textContent: run.broken.invariant })), text, go];
+    go.onclick = () => this.choose(this.violationPoint());
+    return [element("h2", {}, "Violation: ", element("span", { className: "bad", textContent: run.failure.invariant })), text, go];
   }
 
-  // The mark of the violation, or what was told last before it.
-  broken() {
+  // The id of the violation's point, or of the last point if it has none.
+  violationPoint() {
     const { points } = this.run;
     for (let i = points.n - 1; i >= 0; i--) if (points.kind[i] === 12) return "p" + i;
     return points.n > 0 ? "p" + (points.n - 1) : null;
@@ -110,11 +110,11 @@ class Detail {
       parts.push(element("h2", { textContent: `${this.kindName(id)}: ${this.laneName(messages.from[place])} → ${this.laneName(messages.to[place])}` }));
       rows.push(["sent", this.time(messages.t[place])], ["ended", this.time(messages.e[place])],
         ["took", `${((messages.e[place] - messages.t[place]) / 1000).toFixed(3)} ms`],
-        ["fate", [FATES[messages.fate[place]], WAYS[messages.way[place]]].filter(Boolean).join(", ")]);
+        ["delivery", [DELIVERY_OUTCOMES[messages.fate[place]], TRANSIT_FAULTS[messages.way[place]]].filter(Boolean).join(", ")]);
       const number = (name, column) => { if (column[place] !== NONE) rows.push([name, String(column[place])]); };
       if (messages.shard[place] !== NONE) rows.push(["log", run.shards[messages.shard[place]]]);
       number("term", messages.term); number("index", messages.index); number("commit", messages.commit);
-      number(this.kindName(id) === "append" ? "entries" : "holds", messages.count);
+      number(this.kindName(id) === "append" ? "entries" : "items", messages.count);
       if (messages.bytes[place] > 0) rows.push(["bytes", String(messages.bytes[place])]);
       rows.push(["group", run.classes[messages.group[place]]]);
       text = run.texts[messages.text[place]];
@@ -130,26 +130,26 @@ class Detail {
       const span = run.spans[place];
       parts.push(element("h2", { textContent: `${this.laneName(span.lane)}: ${span.label}` }));
       rows.push(...this.spanRows(span));
-      const told = this.pointOf(place);
-      if (told !== null) {
-        const go = element("button", { type: "button", textContent: "the event that began it" });
-        go.onclick = () => this.choose("p" + told);
+      const start = this.pointOf(place);
+      if (start !== null) {
+        const go = element("button", { type: "button", textContent: "go to start event" });
+        go.onclick = () => this.choose("p" + start);
         parts.push(go);
-        text = run.texts[run.points.text[told]];
+        text = run.texts[run.points.text[start]];
       }
     }
     parts.push(table(rows));
     const shown = element("pre");
     shown.append(...this.text(pretty(text)));
-    parts.push(shown, element("h3", { textContent: "Around it, of what is shown" }), this.around(id));
-    parts.push(element("h3", { textContent: "The hosts at that moment" }), this.hosts(t));
+    parts.push(shown, element("h3", { textContent: "Nearby visible events" }), this.around(id));
+    parts.push(element("h3", { textContent: "Hosts at this time" }), this.hosts(t));
     return parts;
   }
 
   spanRows(span) {
     const rows = [["from", this.time(span.t)], [span.open ? "until" : "to", span.open ? "the end" : this.time(span.e)],
-      ["lasted", `${((span.e - span.t) / 1000).toFixed(3)} ms`]];
-    if (span.outcome !== NONE) rows.push(["outcome", BECAME[span.outcome]]);
+      ["duration", `${((span.e - span.t) / 1000).toFixed(3)} ms`]];
+    if (span.outcome !== NONE) rows.push(["outcome", REQUEST_OUTCOMES[span.outcome]]);
     if (span.host !== NONE) rows.push(["at", this.laneName(span.host)]);
     if (span.shard !== NONE) rows.push(["log", this.run.shards[span.shard]]);
     return rows;
@@ -162,7 +162,7 @@ class Detail {
 
   time(t) { return clock(t); }
 
-  // Ids of nodes get the names of their hosts.
+  // Annotates the node ids in a text with their hosts.
   text(text) {
     const { nodes } = this.run;
     return text.split(/\b([0-9a-f]{8})\b/).map((part, i) => {
@@ -198,7 +198,7 @@ class Detail {
     return element("ul", { className: "around" }, ...[...before, id, ...after].map(item));
   }
 
-  // Each host's process, its role and term, the version it knows, and the shards that it owns.
+  // A table of each host's process state, role, term, configuration version and owned shards.
   hosts(t) {
     const { run } = this;
     const body = element("tbody");
@@ -215,7 +215,7 @@ class Detail {
         role.append(badge);
       }
       body.append(element("tr", {}, element("td", { textContent: head.name }),
-        element("td", { textContent: life ? LIVES[life.life] : "not started" }), role,
+        element("td", { textContent: life ? PROCESS_STATES[life.life] : "not started" }), role,
         element("td", { textContent: state && state.role !== NONE ? `term ${state.term} · v${state.version}` : "" }),
         element("td", { textContent: owned.map(([shard]) => "★\u00a0" + run.shards[shard]).join(" ") })));
     });
@@ -229,7 +229,7 @@ function table(rows) {
   return element("table", {}, body);
 }
 
-// What is nested gets lines of its own, as far as it is long.
+// Pretty-prints Rust debug output by indenting long bracketed groups.
 function pretty(text) {
   const closes = (from) => {
     let depth = 0;

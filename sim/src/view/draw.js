@@ -1,6 +1,6 @@
-// What is seen: only what is in sight, and less of it the more there is.
+// Canvas rendering. Only the visible range is drawn, with less detail as the number of events grows.
 
-// Of more marks than these only the rare ones are drawn: processes, leaders, faults, what is broken.
+// Above this number of marks, only the rare kinds are drawn: processes, elections, faults and violations.
 const POINTS_MAX = 2500;
 const RARE = new Set([0, 1, 11, 12]);
 
@@ -43,25 +43,25 @@ class Drawing {
     context.rect(GUTTER, RULER, scene.width - GUTTER, scene.height - RULER);
     context.clip();
     const shown = scene.lanes.filter((lane) => scene.y(lane.y) < scene.height && scene.y(lane.y + lane.height) > RULER);
-    shown.forEach((lane) => this.ground(lane));
+    shown.forEach((lane) => this.background(lane));
     this.grid();
     shown.forEach((lane) => this.tints(lane));
     this.lines.draw();
-    shown.forEach((lane) => this.rowsOf(lane));
+    shown.forEach((lane) => this.spans(lane));
     shown.forEach((lane) => this.strips(lane));
-    this.lines.names();
+    this.lines.labels();
     this.points();
-    this.moments();
-    this.chosen(this.hovered, 1.5);
-    this.chosen(scene.selected, 3);
+    this.milestones();
+    this.highlight(this.hovered, 1.5);
+    this.highlight(scene.selected, 3);
     context.restore();
     this.ruler();
-    this.heads(shown);
+    this.laneHeaders(shown);
     this.tookMs = performance.now() - began;
   }
 
-  // A lane's background: the life of its process.
-  ground(lane) {
+  // Draws a lane's background, which shows whether its process is up, paused or down.
+  background(lane) {
     const { context, scene, colors } = this;
     const y = scene.y(lane.y), height = lane.height;
     context.fillStyle = lane.place % 2 ? colors.laneOther : colors.lane;
@@ -79,12 +79,12 @@ class Drawing {
         const until = lives[i + 1]?.t ?? scene.run.end;
         if (life.life === 0 || until < scene.from || life.t > scene.to) return;
         fill(life.t, until, life.life === 1 ? this.paused : this.down);
-        this.asleep(lane, LIVES[life.life], life.t, until);
+        this.downtimeLabel(lane, PROCESS_STATES[life.life], life.t, until);
       });
-      this.asleep(lane, "not started", 0, lives[0]?.t ?? scene.run.end);
+      this.downtimeLabel(lane, "not started", 0, lives[0]?.t ?? scene.run.end);
     }
-    if (scene.run.concerned.includes(lane.place)) {
-      // Who broke something is marked all along.
+    if (scene.run.violationLanes.includes(lane.place)) {
+      // Mark the hosts that the violation mentions.
       context.fillStyle = colors.bad;
       context.fillRect(GUTTER, y, 3, height);
     }
@@ -94,8 +94,8 @@ class Drawing {
     context.fillRect(GUTTER, scene.y(lane.axis), scene.width, 1);
   }
 
-  // Why a process does not run, where there is room for it.
-  asleep(lane, text, from, to) {
+  // Labels a period in which a process is not running, if the label fits.
+  downtimeLabel(lane, text, from, to) {
     const { context, scene, colors } = this;
     const x1 = Math.max(GUTTER, scene.x(from)), x2 = Math.min(scene.width, scene.x(to));
     if (x2 - x1 < 60) return;
@@ -108,7 +108,7 @@ class Drawing {
     context.fillText(text, x1 + 10, scene.y(lane.axis) + AXIS / 2 + 9);
   }
 
-  // A host that a fault concerns is tinted.
+  // Tints a host's lane while a fault affects it.
   tints(lane) {
     const { context, scene, colors } = this;
     if (!lane.host || scene.filter.kinds.has(11)) return;
@@ -126,8 +126,8 @@ class Drawing {
     for (const t of ticks(scene)) context.fillRect(Math.round(scene.x(t)), RULER, 1, scene.height);
   }
 
-  // Faults of a host, or what was asked for and answered.
-  rowsOf(lane) {
+  // Draws a lane's spans: a host's faults or a client's requests.
+  spans(lane) {
     const { context, scene, colors } = this;
     context.font = "11px system-ui, sans-serif";
     context.textBaseline = "middle";
@@ -138,12 +138,12 @@ class Drawing {
       const fault = span.outcome === NONE;
       if (fault && scene.filter.kinds.has(11)) continue;
       const x1 = Math.max(GUTTER - 4, scene.x(span.t)), x2 = Math.min(scene.width + 4, scene.x(span.e));
-      // Of those in one column of pixels one is enough.
+      // Draw at most one span per pixel column.
       if (x2 - (last[span.row] ?? -9) < 1) continue;
       last[span.row] = x2;
       const width = Math.max(1.5, x2 - x1), y = scene.y(lane.rows + span.row * scene.row);
       this.seen++;
-      const color = fault ? colors.fault : colors[BECAME_COLORS[span.outcome]];
+      const color = fault ? colors.fault : colors[OUTCOME_COLORS[span.outcome]];
       context.fillStyle = colors.bg;
       if (!fault) context.fillRect(x1, y, width, scene.row - 2);
       context.globalAlpha = fault ? 1 : 0.28;
@@ -155,12 +155,12 @@ class Drawing {
         context.fillRect(x1, y, Math.min(2, width), scene.row - 2);
         if (span.outcome >= 2) context.fillRect(x1, y + scene.row - 3, width, 1);
       }
-      const room = Math.min(x2, scene.x(span.named)) - x1;
-      if (room > 34 && !scene.isCompact) this.label(span.label, x1 + 5, y + 6, room - 8, fault ? colors.faultInk : colors.ink);
+      const labelWidth = Math.min(x2, scene.x(span.labelEnd)) - x1;
+      if (labelWidth > 34 && !scene.isCompact) this.label(span.label, x1 + 5, y + 6, labelWidth - 8, fault ? colors.faultInk : colors.ink);
     }
   }
 
-  // Text that is cut off where its place ends.
+  // Draws text, truncated to `width`.
   label(text, x, y, width, color) {
     const { context } = this;
     context.fillStyle = color;
@@ -169,7 +169,7 @@ class Drawing {
     if (text) context.fillText(text, Math.max(x, GUTTER + 4), y);
   }
 
-  // What a host is in each log.
+  // Draws a host's Raft role and copy status in each log.
   strips(lane) {
     const { context } = this;
     context.font = "11px system-ui, sans-serif";
@@ -231,8 +231,8 @@ class Drawing {
     });
   }
 
-  // What is said of the whole run: the end of faults, convergence, and what is broken.
-  moments() {
+  // Draws vertical lines at the end of faults, at convergence and at the violation.
+  milestones() {
     const { context, scene, colors } = this;
     const { run } = scene;
     context.textBaseline = "top";
@@ -247,7 +247,7 @@ class Drawing {
     moment(run.violation, colors.bad, 3);
   }
 
-  chosen(id, width) {
+  highlight(id, width) {
     if (id === null) return;
     const { context, scene, colors } = this;
     const place = Number(id.slice(1));
@@ -255,7 +255,7 @@ class Drawing {
     context.lineWidth = width;
     context.beginPath();
     if (id[0] === "m") {
-      const ends = scene.ends(place);
+      const ends = scene.endpoints(place);
       if (!ends) return;
       context.moveTo(ends.x1, ends.y1);
       context.lineTo(ends.x2, ends.y2);
@@ -295,7 +295,7 @@ class Drawing {
     }
   }
 
-  // Names of the moments of the run, on the ruler; where they are is not free for times.
+  // Labels the milestones on the ruler. Returns the ranges that they occupy, which tick labels must avoid.
   flags() {
     const { context, scene, colors } = this;
     const { run } = scene;
@@ -314,12 +314,12 @@ class Drawing {
     };
     flag(run.peace, "faults end", colors.good, 1);
     flag(run.converged, "converged", colors.good, 0);
-    flag(run.violation, run.broken?.invariant, colors.bad, 0.5);
+    flag(run.violation, run.failure?.invariant, colors.bad, 0.5);
     return taken;
   }
 
-  // What each lane is called, at its left.
-  heads(shown) {
+  // Draws the lane names in the left gutter.
+  laneHeaders(shown) {
     const { context, scene, colors } = this;
     context.save();
     context.beginPath();
@@ -332,7 +332,7 @@ class Drawing {
       const y = scene.y(lane.y);
       context.fillStyle = colors.line;
       context.fillRect(0, y + lane.height - 1, GUTTER, 1);
-      context.fillStyle = scene.run.concerned.includes(lane.place) ? colors.bad : colors.ink;
+      context.fillStyle = scene.run.violationLanes.includes(lane.place) ? colors.bad : colors.ink;
       context.font = "bold 12px system-ui, sans-serif";
       context.fillText(lane.head.name, 8, scene.y(lane.axis));
       context.font = "11px system-ui, sans-serif";
@@ -376,7 +376,7 @@ function shape(context, kind, x, y, size) {
   context.fill();
 }
 
-// Times at which the ruler has a mark: round, and not too close.
+// The times of the ruler's ticks: round values at least 110 pixels apart.
 function ticks(scene) {
   const least = 110 / scene.scale;
   const power = 10 ** Math.floor(Math.log10(least));

@@ -1,6 +1,6 @@
-// Messages as lines from lane to lane; where there are too many, how many there are.
+// Draws messages as lines between lanes, or as a density histogram if there are too many.
 
-// So many lines are drawn; of what is more only where and how much it is.
+// The maximum number of lines. Message groups beyond it are shown only in the histogram.
 const LINES_MAX = 1400;
 
 class Lines {
@@ -35,9 +35,9 @@ class Lines {
     bins.forEach((counted, lane) => { if (counted) this.density(lane, counted); });
     const few = sum < 500;
     const many = byGroup.reduce((sum, all) => sum + all.length, 0);
-    // The more lines there are, the fainter each is.
+    // Fade the lines as their number grows.
     const alpha = Math.min(1, Math.max(0.3, 330 / many));
-    this.named = few ? byGroup : [];
+    this.labelled = few ? byGroup : [];
     for (let group = byGroup.length - 1; group >= 0; group--) {
       if (byGroup[group].length === 0) continue;
       context.strokeStyle = context.fillStyle = colors[GROUP_COLORS[group]];
@@ -53,15 +53,15 @@ class Lines {
   }
 
   line(i) {
-    const ends = this.scene.ends(i);
+    const ends = this.scene.endpoints(i);
     if (!ends) return;
     this.context.moveTo(ends.x1, ends.y1);
     this.context.lineTo(ends.x2, ends.y2);
   }
 
-  // An arrow where a message arrives, a cross where it is lost.
+  // Draws an arrowhead for a delivered message and a cross for a lost one.
   tip(i, few) {
-    const ends = this.scene.ends(i);
+    const ends = this.scene.endpoints(i);
     if (!ends) return;
     const { context, colors } = this;
     const { x1, y1, x2, y2 } = ends;
@@ -69,9 +69,9 @@ class Lines {
     if (lost) {
       const color = context.strokeStyle;
       context.strokeStyle = colors.bad;
-      context.lineWidth = this.named.length > 0 ? 1.5 : 0.8;
+      context.lineWidth = this.labelled.length > 0 ? 1.5 : 0.8;
       context.beginPath();
-      const size = this.named.length > 0 ? 3.5 : 2;
+      const size = this.labelled.length > 0 ? 3.5 : 2;
       context.moveTo(x2 - size, y2 - size); context.lineTo(x2 + size, y2 + size);
       context.moveTo(x2 + size, y2 - size); context.lineTo(x2 - size, y2 + size);
       context.stroke();
@@ -86,18 +86,18 @@ class Lines {
     }
   }
 
-  // Names beside lines that are far enough from each other.
-  names() {
+  // Labels the lines wherever a label fits without overlapping.
+  labels() {
     const { context, scene, colors } = this;
     const { messages } = scene.run;
     const taken = [];
     const free = (y) => !scene.lanes.some((lane) => lane.texts.some(([top, bottom]) => y > scene.y(top) - 7 && y < scene.y(bottom) + 7));
     context.font = "11px system-ui, sans-serif";
     context.textBaseline = "middle";
-    this.named.forEach((all, group) => {
+    this.labelled.forEach((all, group) => {
       if (group >= 8 && scene.scale < 0.05) return;
       for (const i of all) {
-        const ends = scene.ends(i);
+        const ends = scene.endpoints(i);
         if (!ends || Math.abs(ends.y2 - ends.y1) < 24) continue;
         const facts = messages.term[i] === NONE ? "" : ` ${messages.term[i]}${messages.index[i] === NONE ? "" : "/" + messages.index[i]}`;
         const text = scene.run.messageKinds[messages.kind[i]][0] + facts;
@@ -145,5 +145,5 @@ class Lines {
   }
 }
 
-// Whether something did not come to anybody, as far as that is known.
-function isLost(fate) { return fate >= 2 && fate !== UNDER_WAY; }
+// Whether a message is known not to have been delivered.
+function isLost(fate) { return fate >= 2 && fate !== IN_FLIGHT; }

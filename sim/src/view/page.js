@@ -1,7 +1,7 @@
-// The page: puts together the run, the scene, what draws and what is told; keeps the place in the address.
+// The entry point. Connects the run, scene, renderer and detail panel, and keeps the view's position in the URL.
 
-// The run in a strip: how much happens, faults, the end of faults, and where the view is.
-class Strip {
+// The overview strip, which shows event density, faults, milestones and the visible range.
+class OverviewStrip {
   constructor(run, scene, canvas) {
     Object.assign(this, { run, scene, canvas, bins: null });
   }
@@ -63,7 +63,7 @@ class View {
     get("data").remove();
     this.scene = new Scene(this.run);
     this.drawing = new Drawing(this.scene, get("scene"));
-    this.strip = new Strip(this.run, this.scene, get("overview"));
+    this.strip = new OverviewStrip(this.run, this.scene, get("overview"));
     this.search = get("search");
     this.detail = new Detail(this.scene, get("detail"), (id) => this.choose(id, true));
     this.run.filter(this.scene.filter);
@@ -74,9 +74,9 @@ class View {
     this.pending = false;
     matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => { this.recolor(); this.swatches(); this.detail.show(); this.draw(); });
     new ResizeObserver(() => { this.drawing.resize(); this.draw(); }).observe(get("scene"));
-    window.addEventListener("hashchange", () => this.fromAddress());
+    window.addEventListener("hashchange", () => this.restoreFromUrl());
     this.drawing.resize();
-    this.begin();
+    this.showInitialRange();
   }
 
   recolor() {
@@ -96,41 +96,41 @@ class View {
     const get = (id) => document.getElementById(id);
     get("title").textContent = `seed ${run.seed}`;
     const verdict = get("verdict"), reasons = Object.keys(run.reasons);
-    verdict.className = run.broken ? "bad" : "good";
-    if (run.broken) verdict.textContent = `broken: ${run.broken.invariant} at ${clock(run.violation)}`;
-    else if (reasons.length > 0) verdict.textContent = `clean, settled ${run.converged_ms} ms after the last fault, held back by ${reasons.join(", ")}`;
+    verdict.className = run.failure ? "bad" : "good";
+    if (run.failure) verdict.textContent = `violation: ${run.failure.invariant} at ${clock(run.violation)}`;
+    else if (reasons.length > 0) verdict.textContent = `clean, stable ${run.converged_ms} ms after the last fault, degraded for known reasons: ${reasons.join(", ")}`;
     else verdict.textContent = run.converged_ms === null ? "clean" : `clean, one healthy cluster ${run.converged_ms} ms after the last fault`;
     const many = (count, what) => `${count.toLocaleString("en")} ${what}`;
     get("facts").textContent = [many(run.events, "events"), `${(run.simulated_ms / 1000).toFixed(1)} simulated seconds`,
-      many(run.points.n, "told"), many(run.messages.n, "messages"), `hash ${run.hash}`].join(" · ");
+      many(run.points.n, "trace points"), many(run.messages.n, "messages"), `hash ${run.hash}`].join(" · ");
     get("command").textContent = run.command;
-    get("fail").hidden = !run.broken;
+    get("fail").hidden = !run.failure;
     get("planned").append(element("pre", { textContent: run.plan }), table(Object.entries(run.counts).map(([name, count]) => [name, count.toLocaleString("en")])));
-    get("keys").append(element("h2", { textContent: "Keys and pointer" }), table([]), element("form", { method: "dialog" }, element("button", { textContent: "close" })));
+    get("keys").append(element("h2", { textContent: "Keyboard and mouse" }), table([]), element("form", { method: "dialog" }, element("button", { textContent: "close" })));
     const body = get("keys").querySelector("tbody");
     for (const [key, what] of KEYS) body.append(element("tr", {}, element("td", {}, element("kbd", { textContent: key })), element("td", { textContent: what })));
   }
 
-  // Where the address says, or where something is broken, or all of it.
-  begin() {
-    // Wide rows, if all of them fit.
+  // Opens at the position in the URL, or else at the violation, or else on the whole run.
+  showInitialRange() {
+    // Use compact rows if the lanes are much taller than the canvas.
     this.scene.isCompact = this.scene.total > this.scene.height * 1.3;
-    if (!this.fromAddress()) {
-      this.written = location.hash;
-      if (this.run.broken) this.toViolation();
+    if (!this.restoreFromUrl()) {
+      this.savedHash = location.hash;
+      if (this.run.failure) this.toViolation();
       else { this.scene.show(0, this.run.end); this.detail.show(); this.moved(); }
     }
   }
 
-  fromAddress() {
-    const said = new URLSearchParams(location.hash.slice(1));
-    if (!said.has("t") || location.hash === this.written) return false;
-    this.written = location.hash;
-    clearTimeout(this.writes);
-    const t = Number(said.get("t")) * 1000, length = Number(said.get("w") ?? 1000) * 1000;
+  restoreFromUrl() {
+    const params = new URLSearchParams(location.hash.slice(1));
+    if (!params.has("t") || location.hash === this.savedHash) return false;
+    this.savedHash = location.hash;
+    clearTimeout(this.saveTimer);
+    const t = Number(params.get("t")) * 1000, length = Number(params.get("w") ?? 1000) * 1000;
     if (!Number.isFinite(t) || !Number.isFinite(length)) return false;
     this.scene.show(t - length / 2, t + length / 2);
-    const id = said.get("e");
+    const id = params.get("e");
     this.scene.selected = id !== null && /^[pms]\d+$/.test(id) && this.run.timeOf(id) !== null ? id : null;
     if (this.scene.selected !== null) this.scene.reveal(this.run.timeOf(id), this.scene.lanesOf(id));
     this.detail.show();
@@ -138,35 +138,35 @@ class View {
     return true;
   }
 
-  toAddress() {
-    // Somebody goes elsewhere just now.
-    if (location.hash !== (this.written ?? "")) return;
+  saveToUrl() {
+    // The user has just changed the URL, so do not overwrite it.
+    if (location.hash !== (this.savedHash ?? "")) return;
     const { scene } = this;
     const middle = (scene.from + scene.to) / 2000, length = (scene.to - scene.from) / 1000;
     const chosen = scene.selected === null ? "" : `&e=${scene.selected}`;
-    this.written = `#t=${middle.toFixed(3)}&w=${length.toFixed(3)}${chosen}`;
-    try { history.replaceState(null, "", this.written); } catch { /* A page in a sandbox keeps its address. */ }
+    this.savedHash = `#t=${middle.toFixed(3)}&w=${length.toFixed(3)}${chosen}`;
+    try { history.replaceState(null, "", this.savedHash); } catch { /* A sandboxed page cannot change its URL. */ }
   }
 
   draw() {
     if (this.pending) return;
     this.pending = true;
-    requestAnimationFrame(() => this.now());
+    requestAnimationFrame(() => this.render());
   }
 
-  now() {
+  render() {
     this.pending = false;
     this.drawing.frame();
     this.strip.draw(this.drawing.colors);
     const { scene } = this, precise = scene.to - scene.from < 1e6;
     const name = (t) => (precise ? clock(t) : `${(t / 1e6).toFixed(3)} s`);
-    document.getElementById("position").textContent = `${name(Math.max(0, scene.from))} – ${name(Math.min(this.run.end, scene.to))} · ${this.drawing.seen.toLocaleString("en")} in sight`;
+    document.getElementById("position").textContent = `${name(Math.max(0, scene.from))} – ${name(Math.min(this.run.end, scene.to))} · ${this.drawing.seen.toLocaleString("en")} visible`;
   }
 
   moved() {
     this.draw();
-    clearTimeout(this.writes);
-    this.writes = setTimeout(() => this.toAddress(), 200);
+    clearTimeout(this.saveTimer);
+    this.saveTimer = setTimeout(() => this.saveToUrl(), 200);
   }
 
   choose(id, reveals) {
@@ -184,12 +184,12 @@ class View {
 
   toViolation() {
     const { run, scene } = this;
-    if (!run.broken) return;
-    const length = run.before(run.violation, 140);
+    if (!run.failure) return;
+    const length = run.windowBefore(run.violation, 140);
     scene.show(run.violation - length, run.violation + length * 0.12);
     scene.scroll = 0;
-    scene.reveal(run.violation, run.concerned);
-    this.choose(this.detail.broken(), false);
+    scene.reveal(run.violation, run.violationLanes);
+    this.choose(this.detail.violationPoint(), false);
   }
 
   find(text) {
@@ -211,20 +211,20 @@ class View {
 }
 
 const page = new View();
-// For tests, and for whoever has a console open.
+// An API for tests and for the browser console.
 window.view = {
   events: () => page.run.points.n, messages: () => page.run.messages.n, shown: () => page.run.found, seen: () => page.drawing.seen,
   lines: () => page.drawing.lines.drawn, lanes: () => page.scene.lanes.map((lane) => lane.head.name), window: () => [page.scene.from, page.scene.to],
   selected: () => page.scene.selected, choose: (id) => page.choose(id, true), summary: (id) => page.detail.summary(id),
-  // The place of something on the canvas.
+  // The canvas position of an event.
   place: (id) => {
-    const ends = id[0] === "m" ? page.scene.ends(Number(id.slice(1))) : null;
+    const ends = id[0] === "m" ? page.scene.endpoints(Number(id.slice(1))) : null;
     const of = Number(id.slice(1));
     if (ends) return { x: (ends.x1 + ends.x2) / 2, y: (ends.y1 + ends.y2) / 2 };
     const lane = page.scene.laneAt.get(page.scene.lanesOf(id)[0]);
     return { x: page.scene.x(page.run.timeOf(id)), y: page.scene.y(lane.axis + markOf(page.run.points.kind[of]).dy) };
   },
-  violation: () => (page.run.violation === null ? null : { t: page.run.violation, x: page.scene.x(page.run.violation), invariant: page.run.broken.invariant }),
-  // Draws now, and says how many milliseconds that took.
-  frame: () => { page.now(); return page.drawing.tookMs; },
+  violation: () => (page.run.violation === null ? null : { t: page.run.violation, x: page.scene.x(page.run.violation), invariant: page.run.failure.invariant }),
+  // Renders immediately and returns the time taken in milliseconds.
+  frame: () => { page.render(); return page.drawing.tookMs; },
 };

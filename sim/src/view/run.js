@@ -1,17 +1,18 @@
 "use strict";
-// A run: the columns of the page's data as arrays, what is filtered, and searches in time.
-// Times are microseconds of the world's time. The files of this page are one script.
+// The data model of a run: decoded columns, filtering, and lookups by time.
+// Times are simulated microseconds. All of the viewer's files are concatenated into one script.
+// An event id is a letter (p for point, m for message, s for span) followed by an index.
 
 const NONE = -1;
-const FATES = ["arrived", "arrived, and waits at a stopped process", "nobody there, or the link is broken",
-  "lost on its way", "stopped by a cut", "never left: its link ended first",
-  "on its way as the run ends"];
-const WAYS = ["", "a second time", "mangled", "an older one again"];
-const BECAME = ["not answered", "done", "failed", "outcome unknown"];
-const LIVES = ["up", "paused", "killed", "ended"];
-const UNDER_WAY = 6;
+const DELIVERY_OUTCOMES = ["delivered", "queued at a paused process", "receiver down or link broken",
+  "lost in transit", "blocked by a partition", "link closed before delivery",
+  "in flight at the end of the run"];
+const TRANSIT_FAULTS = ["", "duplicate", "corrupted", "replay of an older message"];
+const REQUEST_OUTCOMES = ["unanswered", "succeeded", "failed", "outcome unknown"];
+const PROCESS_STATES = ["up", "paused", "crashed", "stopped"];
+const IN_FLIGHT = 6;
 const CONFIGURATION = 0;
-// A message that takes longer is looked for by itself, so that the others are found by their beginning.
+// Messages slower than this are listed separately, so that all others can be found by their send time.
 const SLOW = 250_000;
 
 function times(deltas) {
@@ -21,7 +22,7 @@ function times(deltas) {
   return all;
 }
 
-// The first place whose time is `t` or later.
+// The first index whose time is `t` or later.
 function firstAt(all, t) {
   let low = 0, high = all.length;
   while (low < high) {
@@ -59,21 +60,21 @@ class Run {
     this.lives = this.readLives(lives);
     this.columns = null;
     this.found = 0;
-    this.broken = data.violation;
-    this.concerned = data.violation ? this.hostsIn(data.violation.detail) : [];
+    this.failure = data.violation;
+    this.violationLanes = data.violation ? this.hostsIn(data.violation.detail) : [];
     this.violation = data.violation ? data.violated_at : null;
     this.converged = data.peace !== null && data.converged_ms !== null ? data.peace + data.converged_ms * 1000 : null;
   }
 
-  // The lanes of the hosts that a text names, by their ids or their numbers.
+  // The lanes of the hosts that a text mentions by node id or host number.
   hostsIn(text) {
     const hosts = [...text.matchAll(/\bhost (\d+)\b/g)].map((found) => Number(found[1]));
     for (const [id] of text.matchAll(/\b[0-9a-f]{8}\b/g)) if (id in this.nodes) hosts.push(this.nodes[id]);
     return [...new Set(hosts.map((host) => this.lanes.findIndex((lane) => lane.kind === "host") + host))];
   }
 
-  // A time so long before another that only so many events are between.
-  before(t, most) {
+  // The length of a window that ends at `t` and contains at most `most` events.
+  windowBefore(t, most) {
     let length = 2e6;
     const between = (column) => firstAt(column.t, t) - firstAt(column.t, t - length);
     while (length > 1000 && between(this.points) + between(this.messages) > most) length *= 0.8;
@@ -87,13 +88,13 @@ class Run {
       all.push({
         id: i, t: t[i], e: columns.d[i] === NONE ? this.end : t[i] + columns.d[i], lane: columns.lane[i],
         label: this.texts[columns.label[i]], outcome: columns.outcome[i], shard: columns.shard[i], host: columns.host[i],
-        open: columns.d[i] === NONE, row: 0, named: Infinity,
+        open: columns.d[i] === NONE, row: 0, labelEnd: Infinity,
       });
     }
     return all;
   }
 
-  // By lane and shard: what it is, from each moment until the next.
+  // Groups the state changes by lane and shard, in time order.
   readStates(columns) {
     const t = times(columns.t);
     const tracks = this.lanes.map(() => new Map());
@@ -115,7 +116,7 @@ class Run {
     return lives;
   }
 
-  // What holds at a time, of something that holds from each moment until the next.
+  // The state in effect at time `t`, given a sorted list of state changes.
   static at(all, t) {
     let low = 0, high = all.length;
     while (low < high) {
@@ -125,7 +126,7 @@ class Run {
     return low > 0 ? all[low - 1] : null;
   }
 
-  // Lets through only what `filter` wants: sets of hidden kinds, groups, lanes, shards, and a text.
+  // Marks events as visible or hidden. `filter` has a search text and sets of hidden kinds, groups, lanes and shards.
   filter(filter) {
     const { points, messages, texts } = this;
     const words = filter.text.toLowerCase().trim();
@@ -153,7 +154,7 @@ class Run {
     this.found = found;
   }
 
-  // Calls `use` with each message that is on and on its way between two times.
+  // Calls `use` for each visible message that is in flight between two times.
   eachMessage(from, to, use) {
     const { t, e, on } = this.messages;
     const first = firstAt(t, from - SLOW);
@@ -175,7 +176,7 @@ class Run {
     return { p: this.points.t, m: this.messages.t }[id[0]]?.[place] ?? this.spans[place]?.t ?? null;
   }
 
-  // The next (1) or last (-1) event that is on, in order of time; of two at once points come first.
+  // The next (1) or previous (-1) visible event. At equal times, points come before messages.
   step(id, from, direction) {
     const t = id === null ? from : this.timeOf(id);
     const rank = id === null || id[0] === "s" ? (direction > 0 ? -1 : 2) : id[0] === "p" ? 0 : 1;

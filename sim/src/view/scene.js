@@ -1,13 +1,13 @@
-// Where things are: lanes from top to bottom, time from left to right, and what lies under the pointer.
+// Layout and hit testing. Lanes run from top to bottom and time from left to right.
 
 const GUTTER = 116;
 const RULER = 22;
 const AXIS = 26;
 const STRIP = 15;
-// Rows of faults, questions and shards, with text in them and without.
+// The height of fault, request and shard rows, with labels and in compact mode.
 const ROW = 14;
 const ROW_COMPACT = 6;
-const ASK_ROWS_MAX = 6;
+const REQUEST_ROWS_MAX = 6;
 const SHARD_ROWS_MAX = 10;
 const PAD = 5;
 const WINDOW_MIN = 20;
@@ -24,7 +24,7 @@ class Scene {
     this.selected = null;
     this.lanes = [];
     this.row = ROW;
-    this.rows();
+    this.assignRows();
     this.arrange();
   }
 
@@ -35,8 +35,8 @@ class Scene {
     this.arrange();
   }
 
-  // Spans that overlap get rows of their own, each lane by itself.
-  rows() {
+  // Assigns overlapping spans to separate rows within each lane.
+  assignRows() {
     this.spansOf = this.run.lanes.map(() => []);
     this.rowsOf = this.run.lanes.map(() => 0);
     for (const span of this.run.spans) {
@@ -44,13 +44,13 @@ class Scene {
     }
     this.spansOf.forEach((spans, lane) => {
       const ends = [], last = [];
-      const most = this.run.lanes[lane].kind === "host" ? 5 : ASK_ROWS_MAX;
+      const most = this.run.lanes[lane].kind === "host" ? 5 : REQUEST_ROWS_MAX;
       for (const span of spans) {
         let row = ends.findIndex((end) => end <= span.t);
         if (row < 0) row = ends.length < most ? ends.length : ends.indexOf(Math.min(...ends));
         ends[row] = Math.max(ends[row] ?? 0, span.e);
-        // Where rows do not suffice, what is below is called by its name only as far as it can be seen.
-        if (last[row]) last[row].named = Math.min(last[row].e, span.t);
+        // If spans have to share a row, clip the earlier label where the next span covers it.
+        if (last[row]) last[row].labelEnd = Math.min(last[row].e, span.t);
         last[row] = span;
         span.row = row;
       }
@@ -70,7 +70,7 @@ class Scene {
       const { strips, hidden, tall } = host ? this.stripsOf(place, y + top + AXIS) : { strips: [], hidden: 0, tall: 0 };
       const height = top + AXIS + tall + PAD;
       const lane = { place, head, host, y, height, rows: y + PAD, axis: y + top + AXIS / 2, strips, hidden, texts: [] };
-      // Where there is text already.
+      // The vertical ranges that contain text, which message labels must avoid.
       for (const strip of strips) if (strip.tall > ROW_COMPACT) lane.texts.push([strip.y, strip.y + strip.tall]);
       if (!this.isCompact) lane.texts.push([lane.rows, lane.rows + rows * this.row]);
       this.lanes.push(lane);
@@ -81,8 +81,8 @@ class Scene {
     this.clamp();
   }
 
-  // The strips of a host: the cluster's log, then shards. Those that are not there at the same time share one;
-  // of more than there is room for the last are left out.
+  // Lays out a host's state strips: the configuration log, then the shards. Shards whose lifetimes do not
+  // overlap share a strip, and those beyond the row limit are hidden.
   stripsOf(place, from) {
     const tracks = this.run.tracks[place], wanted = (shard) => !this.filter.shards.has(shard);
     const strips = [];
@@ -108,11 +108,11 @@ class Scene {
     return { strips, hidden, tall: y - from };
   }
 
-  // Which log a strip is of at a time.
+  // The log that a strip shows at time `t`.
   shardIn(lane, strip, t) {
     const tracks = this.run.tracks[lane.place];
-    const there = strip.shards.find((shard) => (Run.at(tracks.get(shard), t)?.role ?? NONE) !== NONE);
-    return there ?? (strip.shards.length === 1 ? strip.shards[0] : null);
+    const active = strip.shards.find((shard) => (Run.at(tracks.get(shard), t)?.role ?? NONE) !== NONE);
+    return active ?? (strip.shards.length === 1 ? strip.shards[0] : null);
   }
 
   get scale() { return (this.width - GUTTER) / (this.to - this.from); }
@@ -146,16 +146,16 @@ class Scene {
 
   move(by) { this.show(this.from + by, this.to + by); }
 
-  // Brings a time, and a lane, into sight, moving no more than needed.
+  // Scrolls a time and some lanes into view, if they are not visible already.
   reveal(t, places = []) {
     const length = this.to - this.from;
     if (t < this.from + length * 0.08 || t > this.to - length * 0.08) this.show(t - length / 2, t + length / 2);
     const shown = places.map((place) => this.laneAt.get(place)).filter(Boolean);
     if (shown.length > 0) {
       const top = Math.min(...shown.map((lane) => lane.y)), bottom = Math.max(...shown.map((lane) => lane.y + lane.height));
-      const room = this.height - RULER;
+      const visibleHeight = this.height - RULER;
       if (top < this.scroll) this.scroll = top;
-      else if (bottom > this.scroll + room) this.scroll = Math.min(top, bottom - room);
+      else if (bottom > this.scroll + visibleHeight) this.scroll = Math.min(top, bottom - visibleHeight);
     }
     this.clamp();
   }
@@ -173,7 +173,7 @@ class Scene {
     return this.lanes.find((lane) => at >= lane.y && at < lane.y + lane.height) ?? null;
   }
 
-  // The event nearest to a place of the canvas, if one is near.
+  // The id of the event nearest to a canvas position, or null if none is close enough.
   hit(x, y) {
     if (x < GUTTER || y < RULER) return null;
     const run = this.run, reach = 7;
@@ -182,7 +182,7 @@ class Scene {
     run.eachPoint(this.time(x - reach), this.time(x + reach), (i) => {
       const lane = this.laneAt.get(run.points.lane[i]);
       if (!lane) return;
-      // A mark lies on top of lines, and is meant first.
+      // Marks are drawn on top of lines, so they take priority.
       near("p" + i, Math.hypot(this.x(run.points.t[i]) - x, this.y(lane.axis + markOf(run.points.kind[i]).dy) - y) * 0.7);
     });
     const lane = this.laneUnder(y);
@@ -195,24 +195,23 @@ class Scene {
     const drawn = this.drawn;
     run.eachMessage(this.time(x - reach), this.time(x + reach), (i) => {
       if (drawn && !drawn[run.messages.group[i]]) return;
-      const ends = this.ends(i);
+      const ends = this.endpoints(i);
       if (ends) near("m" + i, toSegment(x, y, ends));
     });
     return best;
   }
 
-  // Where the line of a message is.
-  ends(i) {
+  // The canvas coordinates of a message's line.
+  endpoints(i) {
     const { messages } = this.run;
     const from = this.laneAt.get(messages.from[i]), to = this.laneAt.get(messages.to[i]);
     if (!from || !to) return null;
-    const stub = messages.fate[i] >= 3 && messages.fate[i] !== UNDER_WAY;
-    const ends = messages.fate[i] === UNDER_WAY;
+    const stub = messages.fate[i] >= 3 && messages.fate[i] !== IN_FLIGHT;
+    const inFlight = messages.fate[i] === IN_FLIGHT;
     const y1 = this.y(from.axis), y2 = this.y(to.axis);
     const x1 = this.x(messages.t[i]), x2 = this.x(messages.e[i]);
-    // What was lost on its way ends there: a part of the way is drawn.
-    // What is on its way at the end comes as far as the edge of the run.
-    if (ends) return { x1, y1, x2: x2 + 4, y2: y1 + (y2 - y1 || 10) * 0.5 };
+    // A message still in flight is drawn up to the end of the run, and a lost one as a short stub.
+    if (inFlight) return { x1, y1, x2: x2 + 4, y2: y1 + (y2 - y1 || 10) * 0.5 };
     return stub ? { x1, y1, x2: x1 + 6, y2: y1 + (y2 - y1 || 10) * 0.3 } : { x1, y1, x2, y2: y1 === y2 ? y2 + 8 : y2 };
   }
 }
@@ -223,7 +222,7 @@ function toSegment(x, y, { x1, y1, x2, y2 }) {
   return Math.hypot(x1 + along * dx - x, y1 + along * dy - y);
 }
 
-// How points of each kind are drawn: what matters most on the axis, what is frequent below it.
+// The mark for each kind of point. Important kinds sit on the lane's axis and frequent ones beside it.
 const MARKS = [
   { shape: "square", color: "ink", dy: 0, size: 5 }, { shape: "up", color: "leader", dy: 0, size: 6 },
   { shape: "dot", color: "sql", dy: 5, size: 2.5 }, { shape: "diamond", color: "requests", dy: 0, size: 5 },

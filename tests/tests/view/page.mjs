@@ -1,6 +1,7 @@
-// Looks at the page of a run as a person would: node page.mjs PAGE DIRECTORY NAME, with what is expected as
-// JSON on standard input: { hosts, violation, least, chromium, seconds }; chromium is the browser, and in so many
-// seconds all must be seen. Pictures go into DIRECTORY.
+// Tests the simulator's HTML viewer in a real browser. Usage: node page.mjs PAGE DIRECTORY NAME
+//
+// Reads { hosts, violation, least, chromium, seconds } as JSON from standard input. `least` is the minimum number
+// of events, `chromium` the browser's path and `seconds` the timeout. Screenshots are written to DIRECTORY.
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
@@ -10,9 +11,9 @@ import { chromium } from "playwright-core";
 const [, , file, directory, name] = process.argv;
 const expected = JSON.parse(readFileSync(0, "utf8"));
 const address = pathToFileURL(file).href;
-// A script of the page that never ends can be waited for by nobody but a clock. Who drives the browser ends it, too.
+// Guard against an endless loop in the page. Playwright kills the browser when this process exits.
 setTimeout(() => {
-  console.error(`${name} is not done after ${expected.seconds} s`);
+  console.error(`${name} timed out after ${expected.seconds} s`);
   process.exit(1);
 }, expected.seconds * 1000).unref();
 const browser = await chromium.launch({
@@ -23,37 +24,37 @@ const browser = await chromium.launch({
 
 async function opened(colorScheme, hash = "") {
   const page = await browser.newPage({ viewport: { width: 1500, height: 900 }, colorScheme });
-  const wrong = [], asked = [];
-  page.on("console", (message) => { if (["error", "warning"].includes(message.type())) wrong.push(message.text()); });
-  page.on("pageerror", (error) => wrong.push(error.message));
-  page.on("request", (request) => { if (!request.url().startsWith("data:")) asked.push(request.url()); });
+  const errors = [], requests = [];
+  page.on("console", (message) => { if (["error", "warning"].includes(message.type())) errors.push(message.text()); });
+  page.on("pageerror", (error) => errors.push(error.message));
+  page.on("request", (request) => { if (!request.url().startsWith("data:")) requests.push(request.url()); });
   await page.goto(address + hash);
   await page.waitForFunction(() => window.view !== undefined);
   await page.evaluate(() => view.frame());
-  return { page, wrong, asked };
+  return { page, errors, requests };
 }
 
 const picture = (page, what) => page.screenshot({ path: `${directory}/${name}-${what}.png` });
-// The text that is written in the panel beside the lanes.
+// The text of the detail panel.
 const detail = (page) => page.locator("#detail").innerText();
-// Goes to what the address says: so many milliseconds around a time, in milliseconds.
+// Navigates by URL to a window of `width` milliseconds centred on `t` milliseconds.
 async function goTo(page, t, width) {
   await page.evaluate((hash) => { location.hash = hash; }, `#t=${t}&w=${width}`);
   await page.waitForFunction((wanted) => Math.abs(view.window()[1] - view.window()[0] - wanted) < 2, width * 1000);
   await settled(page);
 }
-// Waits for what a frame of the browser does.
+// Waits until the browser has rendered a frame.
 const settled = (page) => page.evaluate(() => new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done))));
 
-async function opensWhereItShould({ page }) {
+async function checkInitialView({ page }) {
   const [from, to] = await page.evaluate(() => view.window());
   if (expected.violation) {
     const violation = await page.evaluate(() => view.violation());
     assert.equal(violation.invariant, expected.violation);
-    assert.ok(from < violation.t && violation.t < to, `the violation is at ${violation.t}, shown is ${from} to ${to}`);
-    assert.match(await page.locator("#verdict").innerText(), new RegExp(`^broken: ${expected.violation} at `));
-    assert.ok((await detail(page)).includes(expected.violation), "the panel tells what is broken");
-    assert.ok(await page.locator("#fail").isVisible(), "there is a way back to it");
+    assert.ok(from < violation.t && violation.t < to, `the violation is at ${violation.t}, but the window is ${from} to ${to}`);
+    assert.match(await page.locator("#verdict").innerText(), new RegExp(`^violation: ${expected.violation} at `));
+    assert.ok((await detail(page)).includes(expected.violation), "the panel names the violation");
+    assert.ok(await page.locator("#fail").isVisible(), "the violation button is visible");
   } else {
     assert.equal(await page.evaluate(() => view.violation()), null);
     assert.match(await page.locator("#verdict").innerText(), /^clean/);
@@ -68,7 +69,7 @@ async function opensWhereItShould({ page }) {
   return counts;
 }
 
-async function zoomsAndMoves({ page }) {
+async function checkZoomAndPan({ page }) {
   const window_ = () => page.evaluate(() => view.window());
   const length = ([from, to]) => to - from;
   await page.click("#all");
@@ -96,7 +97,7 @@ async function zoomsAndMoves({ page }) {
   assert.deepEqual(await window_(), all, "0 shows all again");
 }
 
-async function filters({ page }, counts) {
+async function checkFilters({ page }, counts) {
   await page.click("#kinds > summary");
   await page.locator('#kinds input[data-name="heartbeats"]').uncheck();
   const fewer = await page.evaluate(() => view.shown());
@@ -110,18 +111,18 @@ async function filters({ page }, counts) {
   assert.ok(!(await page.evaluate(() => view.lanes())).includes("host 1"), "a lane is hidden");
   await page.locator('#lanes input[data-name="host 1"]').check();
   await page.click("#lanes > summary");
-  await page.fill("#search", "LEADS in term");
+  await page.fill("#search", "becomes leader in term");
   const found = await page.evaluate(() => view.shown());
   assert.ok(found > 0 && found < counts.shown / 10, `${found} of ${counts.shown} are found`);
   assert.equal(await page.locator("#found").innerText(), `${found.toLocaleString("en")} found`);
   await page.keyboard.press("Enter");
-  assert.match(await detail(page), /LEADS in term/, "the next of what was found is told");
+  assert.match(await detail(page), /becomes leader in term/, "Enter selects the next match");
   await page.keyboard.press("Escape");
   assert.equal(await page.evaluate(() => view.shown()), counts.shown);
 }
 
-async function tellsOfWhatIsClicked({ page }) {
-  // Of all messages one in the midst that takes its time.
+async function checkSelection({ page }) {
+  // Pick a delivered message from the middle of the run.
   const chosen = await page.evaluate(() => {
     for (let i = view.messages() >> 1; i < view.messages(); i++) if (/(append|sql|vote|heartbeat)[^✗]*$/.test(view.summary(`m${i}`))) return `m${i}`;
     return null;
@@ -137,21 +138,21 @@ async function tellsOfWhatIsClicked({ page }) {
   assert.match(await detail(page), /Click on a mark/);
   await page.mouse.click(box.x + place.x, box.y + place.y);
   const selected = await page.evaluate(() => view.selected());
-  assert.ok(selected !== null, "a click on a line chooses it");
-  const told = await detail(page);
-  assert.match(told, /The hosts at that moment/);
-  if (selected[0] === "m") for (const word of ["sent", "ended", "took", "fate", "→"]) assert.ok(told.includes(word), `${word} is told: ${told}`);
+  assert.ok(selected !== null, "a click on a line selects it");
+  const panel = await detail(page);
+  assert.match(panel, /Hosts at this time/);
+  if (selected[0] === "m") for (const word of ["sent", "ended", "took", "delivery", "→"]) assert.ok(panel.includes(word), `${word} is shown: ${panel}`);
   await picture(page, "chosen");
   await page.keyboard.press("n");
   const next = await page.evaluate(() => view.selected());
-  assert.notEqual(next, selected, "n goes on");
-  // From a bar, which may have been hit, there is a way on but none back: it is no event.
+  assert.notEqual(next, selected, "n selects the next event");
+  // The click may have hit a span, which stepping can leave but not return to. Step once more first.
   await page.keyboard.press("n");
   await page.keyboard.press("p");
   assert.equal(await page.evaluate(() => view.selected()), next, "p goes back");
 }
 
-async function keepsItsPlace({ page }) {
+async function checkUrlState({ page }) {
   await goTo(page, 3000, 500);
   await page.focus("#scene");
   await page.keyboard.press("ArrowRight");
@@ -164,7 +165,7 @@ async function keepsItsPlace({ page }) {
   return again;
 }
 
-async function measures({ page }) {
+async function measureFrames({ page }) {
   const took = {};
   for (const [what, width] of [["all", null], ["1 s", 1000], ["20 ms", 20]]) {
     if (width) await goTo(page, 10_000, width); else await page.click("#all");
@@ -179,15 +180,15 @@ try {
   const began = performance.now();
   const view = await opened("light");
   const opening = performance.now() - began;
-  const counts = await opensWhereItShould(view);
-  await zoomsAndMoves(view);
-  await filters(view, counts);
-  await tellsOfWhatIsClicked(view);
-  const again = await keepsItsPlace(view);
-  const frames = await measures(view);
-  for (const { wrong, asked } of [view, again]) {
-    assert.deepEqual(wrong, [], "nothing is wrong, as the browser says");
-    assert.ok(asked.length === 1 && asked[0].startsWith(address), `only the page is asked for: ${asked}`);
+  const counts = await checkInitialView(view);
+  await checkZoomAndPan(view);
+  await checkFilters(view, counts);
+  await checkSelection(view);
+  const again = await checkUrlState(view);
+  const frames = await measureFrames(view);
+  for (const { errors, requests } of [view, again]) {
+    assert.deepEqual(errors, [], "the browser reports no errors");
+    assert.ok(requests.length === 1 && requests[0].startsWith(address), `only the page itself is requested: ${requests}`);
   }
   console.log(`${name}: ${counts.events} events and ${counts.messages} messages, opened in ${opening.toFixed(0)} ms, a frame of ${frames}`);
 } finally {

@@ -1,3 +1,5 @@
+//! Client behaviour: failover, exactly-once writes, read consistency and server selection.
+
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,19 +16,19 @@ fn is_done(world: &World, ticket: TicketId) -> bool {
 }
 
 #[test]
-fn a_write_goes_to_a_server_and_is_answered() {
+fn write_succeeds() {
     let mut world = World::of(3);
     let ticket = world.write(1, 1000);
     world.settle();
     assert!(is_done(&world, ticket), "{:?}", world.answers);
     assert_eq!(world.keys[&1], 1);
-    assert_eq!(world.conns.len(), 1, "one server is enough");
+    assert_eq!(world.conns.len(), 1, "one connection is enough");
 }
 
 #[test]
-fn a_server_that_dies_with_an_answer_on_its_way_is_replaced_and_nothing_is_done_twice() {
+fn write_is_applied_once_when_its_response_is_lost() {
     let mut world = World::of(3);
-    let first = world.using().expect("one is in use");
+    let first = world.using().expect("the client is connected");
     world.mood(u8::try_from(first.0).unwrap(), Mood::DoesAndDrops);
     let tickets: Vec<TicketId> = (1..=5).map(|key| world.write(key, 2000)).collect();
     world.settle();
@@ -37,9 +39,9 @@ fn a_server_that_dies_with_an_answer_on_its_way_is_replaced_and_nothing_is_done_
 }
 
 #[test]
-fn a_server_that_is_silent_is_left_within_the_time_that_it_is_given() {
+fn fails_over_after_the_idle_timeout() {
     let mut world = World::of(3);
-    let first = world.using().expect("one is in use");
+    let first = world.using().expect("the client is connected");
     world.mood(u8::try_from(first.0).unwrap(), Mood::Frozen);
     let ticket = world.write(1, 10_000);
     world.settle();
@@ -51,7 +53,7 @@ fn a_server_that_is_silent_is_left_within_the_time_that_it_is_given() {
 }
 
 #[test]
-fn one_that_is_cut_off_from_the_others_is_left_before_its_error_is_told() {
+fn fails_over_instead_of_reporting_a_server_local_error() {
     let missing = vec![NodeId(2)];
     for error in [
         ShardError::NoQuorum { missing, needed: 2, voters: 3 },
@@ -63,7 +65,7 @@ fn one_that_is_cut_off_from_the_others_is_left_before_its_error_is_told() {
         let ready = world.write(0, 1000);
         world.settle();
         assert!(is_done(&world, ready));
-        let first = world.using().expect("one is in use");
+        let first = world.using().expect("the client is connected");
         world.mood(u8::try_from(first.0).unwrap(), Mood::Says(error.clone()));
         let ticket = world.write(1, 5000);
         world.settle();
@@ -74,7 +76,7 @@ fn one_that_is_cut_off_from_the_others_is_left_before_its_error_is_told() {
 }
 
 #[test]
-fn what_all_servers_say_is_told() {
+fn error_from_all_servers_is_reported() {
     let mut world = World::of(3);
     let missing = vec![NodeId(2)];
     let error = ShardError::NoQuorum { missing, needed: 2, voters: 3 };
@@ -87,9 +89,10 @@ fn what_all_servers_say_is_told() {
     assert_eq!(world.answers[&ticket], Err(ClientError::Shard(error)));
 }
 
-/// Of two dynamic servers one is killed: the other goes on when it has taken it out, after five seconds.
+/// One of two dynamic servers crashes. The other continues after removing it, about five seconds
+/// later.
 #[test]
-fn a_quorum_that_is_missing_for_a_moment_is_not_told() {
+fn brief_quorum_loss_is_not_reported() {
     let mut world = World::of(2);
     let ready = world.write(0, 1000);
     world.settle();
@@ -106,7 +109,7 @@ fn a_quorum_that_is_missing_for_a_moment_is_not_told() {
     world.pass(1500);
     assert!(is_done(&world, ticket), "{:?}", world.answers);
 
-    // Where it stays missing that is told, and to those who come later at once.
+    // A lasting loss is reported, and immediately for later requests.
     world.mood(1, Mood::Says(error.clone()));
     for waits in [9500, 500, 500] {
         let ticket = world.write(2, 60_000);
@@ -117,7 +120,7 @@ fn a_quorum_that_is_missing_for_a_moment_is_not_told() {
 }
 
 #[test]
-fn an_error_of_the_statement_is_told_at_once() {
+fn sql_error_is_reported_immediately() {
     let mut world = World::of(3);
     let sql = SqlError {
         kind: SqlErrorKind::Constraint,
@@ -137,15 +140,15 @@ fn an_error_of_the_statement_is_told_at_once() {
 }
 
 #[test]
-fn with_all_servers_away_a_long_call_succeeds_and_a_short_one_fails_and_none_is_done_twice() {
+fn total_outage_fails_only_requests_whose_deadline_passes() {
     let mut world = World::of(3);
     let before = world.write(1, 1000);
     world.settle();
     assert!(is_done(&world, before));
-    let first = u8::try_from(world.using().expect("one is in use").0).unwrap();
+    let first = u8::try_from(world.using().expect("the client is connected").0).unwrap();
     let others: Vec<u8> = (1..=3).filter(|server| *server != first).collect();
     others.iter().for_each(|server| world.crash(*server));
-    // The last one does it and dies.
+    // The last server applies the write and crashes.
     world.mood(first, Mood::DoesAndDrops);
     let sent = world.write(2, 30_000);
     world.there.retain(|(_, message)| matches!(message, ToServer::Sql { .. }));
@@ -170,7 +173,7 @@ fn with_all_servers_away_a_long_call_succeeds_and_a_short_one_fails_and_none_is_
 }
 
 #[test]
-fn what_was_sent_and_never_answered_is_told_as_unknown() {
+fn unanswered_write_has_unknown_outcome() {
     reaches!(WriteInDoubt);
     let mut world = World::of(1);
     let ready = world.write(0, 1000);
@@ -186,7 +189,7 @@ fn what_was_sent_and_never_answered_is_told_as_unknown() {
 }
 
 #[test]
-fn a_session_that_ended_is_replaced_and_what_may_have_run_in_it_is_not_sent_in_another() {
+fn expired_session_is_replaced_without_resending_in_doubt_writes() {
     let mut world = World::of(3);
     let first = world.write(1, 1000);
     world.settle();
@@ -195,8 +198,8 @@ fn a_session_that_ended_is_replaced_and_what_may_have_run_in_it_is_not_sent_in_a
     let second = world.write(2, 1000);
     world.settle();
     assert!(is_done(&world, second), "{:?}", world.answers);
-    // This one runs, and before it is asked for again its session ends.
-    let using = u8::try_from(world.using().expect("one is in use").0).unwrap();
+    // This write is applied, and its session expires before the retry.
+    let using = u8::try_from(world.using().expect("the client is connected").0).unwrap();
     world.mood(using, Mood::DoesAndDrops);
     let third = world.write(3, 5000);
     world.step_there();
@@ -209,18 +212,18 @@ fn a_session_that_ended_is_replaced_and_what_may_have_run_in_it_is_not_sent_in_a
 }
 
 #[test]
-fn who_reads_sees_what_it_wrote_and_read_before_on_whatever_server() {
+fn session_read_sees_own_writes_after_failover() {
     let mut world = World::of(3);
     let ticket = world.write(1, 1000);
     world.settle();
-    let Ok(Done { at, .. }) = &world.answers[&ticket] else { panic!("it is done") };
+    let Ok(Done { at, .. }) = &world.answers[&ticket] else { panic!("the write failed") };
     let wrote = at.index;
-    // The other copies are behind; the one in use dies.
-    let first = u8::try_from(world.using().expect("one is in use").0).unwrap();
+    // The current server crashes while the other copies lag.
+    let first = u8::try_from(world.using().expect("the client is connected").0).unwrap();
     world.crash(first);
     let read = world.request(Kind::Read(Reading::Session), 0, 5000);
     world.pass(500);
-    assert!(!world.answers.contains_key(&read), "no copy has it yet");
+    assert!(!world.answers.contains_key(&read), "no copy has applied the write yet");
     for server in world.servers.values_mut() {
         server.applied = wrote.0;
     }
@@ -229,7 +232,7 @@ fn who_reads_sees_what_it_wrote_and_read_before_on_whatever_server() {
         Ok(Done { at, .. }) => assert!(at.index >= wrote),
         other => panic!("{other:?}"),
     }
-    // One that asks for less gets what there is.
+    // A local read accepts a stale copy.
     let last = world.servers.values_mut().filter(|s| s.up);
     last.for_each(|server| server.applied = 0);
     let read = world.request(Kind::Read(Reading::Local), 0, 1000);
@@ -238,7 +241,7 @@ fn who_reads_sees_what_it_wrote_and_read_before_on_whatever_server() {
 }
 
 #[test]
-fn who_wrote_to_the_main_shard_by_its_name_sees_that_without_it_and_the_reverse() {
+fn explicit_and_default_main_shard_share_a_read_position() {
     for names in [[Some("main"), None], [None, Some("main")]] {
         let mut world = World::of(1);
         let kinds = [Kind::Write, Kind::Read(Reading::Session)];
@@ -254,51 +257,54 @@ fn who_wrote_to_the_main_shard_by_its_name_sees_that_without_it_and_the_reverse(
             ticket
         });
         assert!(is_done(&world, wrote), "{:?}", world.answers);
-        assert!(!world.answers.contains_key(&read), "{names:?}: the copy has not what was written");
+        assert!(
+            !world.answers.contains_key(&read),
+            "{names:?}: the copy has not applied the write"
+        );
     }
 }
 
 #[test]
-fn a_read_since_a_token_from_elsewhere_has_seen_that_and_what_was_seen_here() {
+fn token_read_waits_for_both_the_token_and_own_position() {
     let mut world = World::of(1);
     let ticket = world.write(1, 1000);
     world.settle();
     let Ok(Done { at, of: Some(of), .. }) = world.answers[&ticket].clone() else {
-        panic!("it is done, and says where")
+        panic!("the write failed or names no shard")
     };
     let token = |index: u64| Token {
         database: of.database,
         log: of.log,
         at: Position { index: Index(index), ..at },
     };
-    // Somebody else has seen more than this client: nothing is answered before the copy has that.
+    // The token is ahead of this client, so the read waits for the token's position.
     let ahead = at.index.0 + 5;
     let read = world.request(Kind::Read(Reading::Since(token(ahead))), 0, 5000);
     world.pass(500);
-    assert!(!world.answers.contains_key(&read), "the copy has not what the token stands for");
+    assert!(!world.answers.contains_key(&read), "the copy has not reached the token's position");
     world.servers.values_mut().for_each(|server| server.applied = ahead);
     world.pass(2000);
     assert!(matches!(&world.answers[&read], Ok(Done { at, .. }) if at.index.0 >= ahead));
-    // Somebody else has seen less: what this client has seen itself is not taken back.
+    // The token is behind this client, so the read waits for the client's position.
     world.servers.values_mut().for_each(|server| server.applied = at.index.0);
     let read = world.request(Kind::Read(Reading::Since(token(1))), 0, 5000);
     world.pass(500);
-    assert!(!world.answers.contains_key(&read), "this client has seen more");
+    assert!(!world.answers.contains_key(&read), "the copy has not reached the client's position");
 }
 
 #[test]
-fn a_token_that_holds_is_not_refused_for_what_this_client_saw_and_was_given_up() {
+fn valid_token_works_when_own_position_is_from_a_discarded_history() {
     let mut world = World::of(1);
     let ticket = world.write(1, 1000);
     world.settle();
     let Ok(Done { at, of: Some(of), .. }) = world.answers[&ticket].clone() else {
-        panic!("it is done, and says where")
+        panic!("the write failed or names no shard")
     };
     let before = Position { index: Index(at.index.0 - 1), ..at };
     let given = Token { database: of.database, log: of.log, at: before };
     let read = world.request(Kind::Read(Reading::Since(given)), 0, 5000);
     let Some((over, ToServer::Sql { id, kind, .. })) = world.there.pop_front() else {
-        panic!("it is sent")
+        panic!("the read was not sent")
     };
     assert_eq!(kind, SqlKind::Read(Consistency::Since(Token { at, ..given })));
     let reply = Reply::Failed(ShardError::TokenOfAnotherHistory { at });
@@ -309,7 +315,7 @@ fn a_token_that_holds_is_not_refused_for_what_this_client_saw_and_was_given_up()
 }
 
 #[test]
-fn requests_are_bounded_and_one_more_is_refused() {
+fn request_beyond_the_limit_is_rejected() {
     let mut world = World::with(1, |config| config.requests_max = 3);
     let all: Vec<TicketId> = (0..4).map(|key| world.write(key, 1000)).collect();
     assert_eq!(world.answers[&all[3]], Err(ClientError::Busy));
@@ -318,7 +324,7 @@ fn requests_are_bounded_and_one_more_is_refused() {
 }
 
 #[test]
-fn more_writes_than_a_session_takes_wait_for_their_turn() {
+fn writes_beyond_the_session_window_are_queued() {
     let mut world = World::of(1);
     let all: Vec<TicketId> = (0..1000).map(|key| world.write(key, 5000)).collect();
     world.settle();
@@ -328,7 +334,7 @@ fn more_writes_than_a_session_takes_wait_for_their_turn() {
 }
 
 #[test]
-fn what_nobody_waits_for_any_more_is_not_answered_and_does_not_hold_up_the_others() {
+fn cancelled_request_gets_no_result_and_blocks_nothing() {
     let mut world = World::of(3);
     let ready = world.write(0, 1000);
     world.settle();
@@ -342,13 +348,13 @@ fn what_nobody_waits_for_any_more_is_not_answered_and_does_not_hold_up_the_other
     }
     assert!(!world.answers.contains_key(&first));
     assert_eq!(world.answers.len(), 599);
-    // All that is answered is acknowledged: the forgotten one too.
-    let last = world.ran.keys().last().expect("some ran").1;
+    // The cancelled write is acknowledged too, so sequence numbers keep advancing.
+    let last = world.ran.keys().last().expect("some writes ran").1;
     assert!(last >= 598);
 }
 
 #[test]
-fn a_client_with_dead_seeds_and_one_that_lives_finds_all_servers() {
+fn one_live_seed_is_enough_to_find_all_servers() {
     let mut world = World::with(3, |config| config.seeds = (1..=3).map(address).collect());
     world.crash(1);
     world.crash(2);
@@ -356,7 +362,7 @@ fn a_client_with_dead_seeds_and_one_that_lives_finds_all_servers() {
     world.pass(2000);
     assert!(is_done(&world, ticket), "{:?}", world.answers);
     assert_eq!(world.using(), Some(NodeId(3)));
-    // The seed dies: the others are known by the layout alone.
+    // The only seed crashes, so the other servers are known only from the layout.
     let mut world = World::with(3, |config| config.seeds = vec![address(2)]);
     world.settle();
     world.crash(2);
@@ -366,7 +372,7 @@ fn a_client_with_dead_seeds_and_one_that_lives_finds_all_servers() {
 }
 
 #[test]
-fn servers_of_the_own_data_center_come_first_and_others_if_there_is_none() {
+fn local_data_center_is_preferred_with_fallback() {
     let near = |config: &mut ClientConfig| {
         config.data_center = Some("even".to_owned());
         config.strategy = Strategy::RoundRobinRequest;
@@ -392,7 +398,7 @@ fn servers_of_the_own_data_center_come_first_and_others_if_there_is_none() {
 }
 
 #[test]
-fn a_server_that_failed_once_is_asked_in_its_turn_again() {
+fn degraded_server_rejoins_the_rotation() {
     let mut world = World::with(2, |config| {
         config.data_center = Some("odd".to_owned());
         config.strategy = Strategy::RoundRobinRequest;
@@ -401,15 +407,15 @@ fn a_server_that_failed_once_is_asked_in_its_turn_again() {
     world.mood(1, Mood::Says(ShardError::NotOwner { owner: None }));
     let first = world.write(0, 5000);
     world.pass(900);
-    assert!(is_done(&world, first), "by the one that is far: {:?}", world.answers);
-    // While it cannot, it costs no more than a request now and then.
+    assert!(is_done(&world, first), "the remote server must serve the write: {:?}", world.answers);
+    // While the server is degraded, it gets only occasional probes.
     world.servers.values_mut().for_each(|server| server.asked = 0);
     for key in 1..=100 {
         world.write(key, 5000);
         world.pass(100);
     }
     let asked = |world: &World, server| world.servers[&address(server)].asked;
-    assert!((1..=5).contains(&asked(&world, 1)), "asked {} times in 10 s", asked(&world, 1));
+    assert!((1..=5).contains(&asked(&world, 1)), "probed {} times in 10 s", asked(&world, 1));
     world.mood(1, Mood::Well);
     world.pass(32_000);
     let before = asked(&world, 2);
@@ -417,12 +423,12 @@ fn a_server_that_failed_once_is_asked_in_its_turn_again() {
         world.write(key, 1000);
         world.settle();
     }
-    assert_eq!(asked(&world, 2), before, "the near one can do it again");
+    assert_eq!(asked(&world, 2), before, "the recovered local server must get all requests");
 }
 
 #[test]
-fn each_strategy_spreads_as_it_says() {
-    // By request: evenly. Those that stick: all at one.
+fn each_strategy_distributes_requests_as_documented() {
+    // `RoundRobinRequest` spreads requests evenly. The other strategies use one server.
     let counts = |strategy| {
         let mut world = World::with(3, |config| config.strategy = strategy);
         world.settle();
@@ -447,11 +453,11 @@ fn each_strategy_spreads_as_it_says() {
 }
 
 #[test]
-fn each_connection_goes_to_the_next_server_in_turn() {
+fn round_robin_connect_rotates_servers() {
     let mut world = World::with(3, |config| config.strategy = Strategy::RoundRobinConnect);
     world.settle();
     for _ in 0..8 {
-        let using = u8::try_from(world.using().expect("one is in use").0).unwrap();
+        let using = u8::try_from(world.using().expect("the client is connected").0).unwrap();
         world.crash(using);
         world.start(using);
         world.pass(3000);
@@ -465,7 +471,7 @@ fn each_connection_goes_to_the_next_server_in_turn() {
 }
 
 #[test]
-fn a_client_that_no_server_wants_says_so_at_once_and_asks_nobody_any_more() {
+fn rejection_by_all_servers_fails_requests_and_pauses_dialing() {
     reaches!(RefusedByAll);
     let reason = "the token is wrong".to_owned();
     let mut world = World::with(3, |_| {});
@@ -486,12 +492,12 @@ fn a_client_that_no_server_wants_says_so_at_once_and_asks_nobody_any_more() {
 }
 
 #[test]
-fn a_database_made_anew_gives_the_same_numbers_and_no_request_takes_the_name_of_another() {
+fn recreated_database_does_not_confuse_equal_session_ids() {
     let mut world = World::of(1);
     let first = world.write(1, 1000);
     world.settle();
     assert!(is_done(&world, first));
-    // Its server is silent while the database is dropped and made anew; entries count from the start.
+    // While the server is frozen, the database is dropped and recreated, so log indexes restart.
     world.mood(1, Mood::Frozen);
     let left: Vec<TicketId> = (2..=5).map(|key| world.write(key, 60_000)).collect();
     world.pass(10);
@@ -500,19 +506,19 @@ fn a_database_made_anew_gives_the_same_numbers_and_no_request_takes_the_name_of_
     world.mood(1, Mood::Well);
     let later: Vec<TicketId> = (6..=9).map(|key| world.write(key, 60_000)).collect();
     world.pass(70_000);
-    // What was sent to the former one may have been done there.
+    // Writes sent to the old database may have been applied there.
     for ticket in left {
         let told = &world.answers[&ticket];
         assert!(matches!(told, Err(ClientError::OutcomeUnknown { .. })), "{told:?}");
     }
     for (key, ticket) in (6..).zip(later) {
         assert!(is_done(&world, ticket), "{:?}", world.answers[&ticket]);
-        assert_eq!(world.keys.get(&key), Some(&1), "each is done itself");
+        assert_eq!(world.keys.get(&key), Some(&1), "each write must be applied exactly once");
     }
 }
 
 #[test]
-fn two_servers_that_can_do_nothing_do_not_keep_a_client_from_one_that_was_down() {
+fn degraded_servers_do_not_hide_a_restarted_one() {
     let mut world = World::with(3, |_| {});
     world.crash(3);
     for server in [1, 2] {
@@ -526,7 +532,7 @@ fn two_servers_that_can_do_nothing_do_not_keep_a_client_from_one_that_was_down()
 }
 
 #[test]
-fn two_servers_that_can_do_nothing_do_not_keep_a_client_from_one_that_is_slow() {
+fn degraded_servers_do_not_hide_a_slow_one() {
     let mut world = World::with(3, |_| {});
     world.crash(3);
     for server in [1, 2] {
@@ -534,16 +540,16 @@ fn two_servers_that_can_do_nothing_do_not_keep_a_client_from_one_that_is_slow() 
     }
     let ticket = world.write(1, 60_000);
     world.pass(5_000);
-    // The others answer as soon as they are dialled.
+    // The degraded servers accept connections faster than this one.
     world.start(3);
     world.slow(3, 400);
     world.pass(10_000);
     assert!(is_done(&world, ticket), "{:?} {:?}", world.answers, world.dialed);
-    assert_eq!(world.conns.len(), 1, "the others are not needed any more");
+    assert_eq!(world.conns.len(), 1, "the other connections must be closed");
 }
 
 #[test]
-fn servers_that_could_do_nothing_are_all_asked_again() {
+fn every_degraded_server_is_retried() {
     let mut world = World::of(4);
     let nothing = || Mood::Says(ShardError::Unavailable("no quorum".to_owned()));
     (1..=4).for_each(|server| world.mood(server, nothing()));
@@ -563,14 +569,14 @@ fn servers_that_could_do_nothing_are_all_asked_again() {
 }
 
 #[test]
-fn servers_that_do_not_know_a_client_for_a_moment_do_not_end_it() {
+fn brief_rejection_by_all_servers_is_not_final() {
     let mut world = World::of(3);
     let first = world.write(1, 1000);
     world.settle();
     assert!(is_done(&world, first));
-    // All start again, and have not heard of its user yet.
+    // All servers restart, and do not know the client's user yet.
     for server in 1..=3 {
-        world.refuse(server, Some(("nobody of that name", true)));
+        world.refuse(server, Some(("unknown user", true)));
         world.crash(server);
         world.start(server);
     }
@@ -580,12 +586,12 @@ fn servers_that_do_not_know_a_client_for_a_moment_do_not_end_it() {
     world.refuse(2, None);
     world.pass(5000);
     assert!(is_done(&world, ticket), "{:?}", world.answers);
-    // One of them goes on refusing: it is left alone.
+    // The other servers keep rejecting the client, which does not affect it.
     let last = world.write(3, 1000);
     world.settle();
     assert!(is_done(&world, last));
-    // And if all do, that is the end.
-    world.refuse(2, Some(("nobody of that name", true)));
+    // If all servers keep rejecting it, the rejection is final.
+    world.refuse(2, Some(("unknown user", true)));
     world.crash(2);
     world.start(2);
     let ticket = world.write(4, 60_000);
@@ -594,16 +600,16 @@ fn servers_that_do_not_know_a_client_for_a_moment_do_not_end_it() {
 }
 
 #[test]
-fn a_server_that_is_gone_is_tried_ever_more_slowly() {
+fn redialing_backs_off() {
     let mut world = World::with(1, |_| {});
     world.crash(1);
     world.pass(60_000);
     let dialed = world.dialed.len();
-    assert!((60..200).contains(&dialed), "{dialed} in a minute");
+    assert!((60..200).contains(&dialed), "{dialed} dials in a minute");
 }
 
 #[test]
-fn a_change_of_the_layout_is_told_and_a_server_that_it_names_is_used() {
+fn layout_change_is_reported_and_new_servers_are_used() {
     let mut world = World::with(3, |config| config.seeds = vec![address(1)]);
     let mut first = world.layout.clone();
     first.servers.truncate(1);
@@ -616,7 +622,7 @@ fn a_change_of_the_layout_is_told_and_a_server_that_it_names_is_used() {
     assert_eq!(world.client.layout().servers.len(), 1);
     let mut next = World::of(3).layout;
     next.version = ConfigVersion(2);
-    let id = *world.conns.keys().next().expect("it is connected");
+    let id = *world.conns.keys().next().expect("the client is connected");
     world.back.push_back((id, ToClient::Layout(next.clone())));
     world.settle();
     assert_eq!(world.events.last(), Some(&Event::Layout(next)));
@@ -626,7 +632,7 @@ fn a_change_of_the_layout_is_told_and_a_server_that_it_names_is_used() {
 }
 
 #[test]
-fn one_that_is_refused_for_good_hears_so_though_it_is_told_to_ask_less_often() {
+fn rate_limiting_does_not_mask_a_permanent_rejection() {
     let mut world = World::of(3);
     let first = world.write(1, 1000);
     world.settle();
@@ -647,9 +653,9 @@ fn one_that_is_refused_for_good_hears_so_though_it_is_told_to_ask_less_often() {
     assert_eq!(world.answers.get(&ticket), Some(&Err(ClientError::Refused(gone.to_owned()))));
 }
 
-/// The clocks of all servers were ahead for a moment, and its token had run out.
+/// For example, all servers' clocks were briefly ahead, so that the token appeared expired.
 #[test]
-fn a_client_that_all_have_refused_asks_again_after_a_while() {
+fn rejected_client_retries_after_a_backoff() {
     let mut world = World::of(3);
     let refuse = |world: &mut World, why| (1..=3).for_each(|server| world.refuse(server, why));
     refuse(&mut world, Some(("the token has expired", true)));
@@ -661,7 +667,7 @@ fn a_client_that_all_have_refused_asks_again_after_a_while() {
     assert!(matches!(world.answers.get(&refused), Some(Err(ClientError::Refused(_)))));
     let before = world.dialed.len();
     world.pass(20_000);
-    assert_eq!(world.dialed.len(), before, "it leaves them alone");
+    assert_eq!(world.dialed.len(), before, "no dials during the backoff");
     world.pass(50_000);
     assert!((before + 1..before + 20).contains(&world.dialed.len()));
     refuse(&mut world, None);
@@ -671,9 +677,9 @@ fn a_client_that_all_have_refused_asks_again_after_a_while() {
     assert!(is_done(&world, done));
 }
 
-/// The servers were started anew, and have other addresses.
+/// The servers restarted with different addresses.
 #[test]
-fn servers_that_are_found_elsewhere_are_tried_there() {
+fn updated_seeds_are_dialed() {
     let [before, now] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
     let mut time = Time::ZERO;
     let mut client = Client::new(ClientConfig::new(vec![before]), [7; 32], time);
@@ -689,7 +695,7 @@ fn servers_that_are_found_elsewhere_are_tried_there() {
             assert_eq!(dialled, [before].into());
             client.handle(time, Input::Seeds(vec![now]));
         }
-        time = client.next_timeout().expect("it tries again");
+        time = client.next_timeout().expect("a retry is scheduled");
         client.handle(time, Input::Timer);
     }
     assert_eq!(dialled, [before, now].into());

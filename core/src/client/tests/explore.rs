@@ -1,4 +1,4 @@
-//! Random schedules of servers that fail while a client writes and reads.
+//! Randomized tests of a client that writes and reads while servers fail.
 
 use std::collections::BTreeMap;
 
@@ -97,7 +97,10 @@ fn explore(seed: u64, steps: u32) -> [bool; 3] {
             Some(Err(ClientError::Busy | ClientError::Refused(_) | ClientError::Denied(_)))
             | None => false,
         };
-        assert!(fits, "seed {seed}: {key} was done {times} times, and told {answer:?}");
+        assert!(
+            fits,
+            "seed {seed}: key {key} was written {times} times, but the result was {answer:?}"
+        );
     }
     for (ticket, floor) in reads {
         match world.answers.get(&ticket) {
@@ -105,16 +108,16 @@ fn explore(seed: u64, steps: u32) -> [bool; 3] {
                 assert!(at.index.0 >= floor, "seed {seed}: read at {at:?}, wrote at {floor}");
             }
             Some(Err(ClientError::TimedOut { .. } | ClientError::Shard(_))) => {}
-            other => panic!("seed {seed}: a read is told {other:?}"),
+            other => panic!("seed {seed}: unexpected read result {other:?}"),
         }
     }
     [done, unknown, not]
 }
 
 #[test]
-fn random_failures_leave_each_write_done_once_or_told_otherwise() {
+fn results_match_applied_writes_under_random_failures() {
     let reached: Vec<[bool; 3]> = (0..1500).map(|seed| explore(seed, 400)).collect();
-    for (what, name) in ["done", "unknown", "not done"].iter().enumerate() {
+    for (what, name) in ["done", "unknown", "not applied"].iter().enumerate() {
         let runs = reached.iter().filter(|run| run[what]).count();
         assert!(runs > 100, "{name} in {runs} runs");
     }

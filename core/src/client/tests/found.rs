@@ -1,4 +1,4 @@
-//! What the simulator has found.
+//! Regression tests for client bugs that the simulator found.
 
 use super::super::*;
 use super::world::*;
@@ -7,7 +7,7 @@ use crate::ids::{Index, Term};
 use crate::shard::ShardError;
 
 #[test]
-fn a_session_that_is_opened_below_the_write_quorum_is_no_answer_to_the_write_that_waits_for_it() {
+fn session_below_write_quorum_does_not_complete_waiting_writes() {
     let mut world = World::of(3);
     let at = Position { index: Index(9), term: Term(1) };
     for server in 1..=3 {
@@ -18,7 +18,7 @@ fn a_session_that_is_opened_below_the_write_quorum_is_no_answer_to_the_write_tha
     world.pass(600);
     let answer = &world.answers[&short];
     assert!(matches!(answer, Err(ClientError::TimedOut { .. })), "{answer:?}");
-    assert!(!world.answers.contains_key(&long), "it has time left");
+    assert!(!world.answers.contains_key(&long), "the deadline has not passed");
     (1..=3).for_each(|server| world.mood(server, Mood::Well));
     world.pass(2000);
     assert!(world.answers[&long].is_ok(), "{:?}", world.answers[&long]);
@@ -26,12 +26,12 @@ fn a_session_that_is_opened_below_the_write_quorum_is_no_answer_to_the_write_tha
 }
 
 #[test]
-fn sessions_that_end_before_anything_is_done_in_them_are_opened_ever_more_slowly() {
+fn reopening_unused_sessions_backs_off() {
     let mut world = World::of(1);
     let ticket = world.write(1, 60_000);
     let until = world.now + std::time::Duration::from_secs(20);
     while world.now < until {
-        // Each is forgotten before the first request comes to it.
+        // Each session expires before its first request arrives.
         if matches!(world.there.front(), Some((_, ToServer::Sql { .. }))) {
             world.sessions.clear();
         }
@@ -47,9 +47,10 @@ fn sessions_that_end_before_anything_is_done_in_them_are_opened_ever_more_slowly
     assert!(world.answers[&ticket].is_ok(), "{:?}", world.answers[&ticket]);
 }
 
-/// Seed 8012844: one that has time left waits in front, and behind it an application asks again and again.
+/// Seed 8012844: a long request blocks the head of the queue while short ones keep expiring behind
+/// it.
 #[test]
-fn requests_that_ran_out_of_time_while_no_server_was_there_are_not_kept() {
+fn expired_requests_leave_the_queue_while_disconnected() {
     let mut world = World::of(1);
     world.crash(1);
     let long = world.write(0, 60_000);
@@ -66,10 +67,10 @@ fn requests_that_ran_out_of_time_while_no_server_was_there_are_not_kept() {
     assert!(world.answers[&long].is_ok(), "{:?}", world.answers[&long]);
 }
 
-/// Seed 8076150: what the client knows is old. Those that should be there are gone, and the one that is
-/// there is listed as away, or in another data centre.
+/// Seed 8076150: the layout is stale. The preferred servers are down, and the only live one is
+/// listed as offline or is in another data centre.
 #[test]
-fn servers_that_should_be_there_do_not_keep_a_client_from_the_one_that_is() {
+fn dead_preferred_servers_do_not_hide_a_live_one() {
     for far in [false, true] {
         let mut world = World::with(9, |config| {
             config.retry_max = std::time::Duration::from_millis(50);
@@ -91,28 +92,32 @@ fn servers_that_should_be_there_do_not_keep_a_client_from_the_one_that_is() {
     }
 }
 
-/// Seed 9512888: two servers that can do nothing for this client, in two clusters. The one in use tells of
-/// its own after the other has, and goes.
+/// Seed 9512888: two degraded servers belong to different clusters. The current one sends its
+/// layout last, then disconnects.
 #[test]
-fn a_client_knows_the_cluster_of_the_server_that_it_goes_on_with() {
+fn failover_adopts_the_new_servers_cluster() {
     let mut world = World::of(2);
     let other = Layout {
         cluster: Some(crate::ids::ClusterId(2)),
         version: crate::ids::ConfigVersion(7),
         ..world.layout.clone()
     };
-    let nothing = || Mood::Says(ShardError::Unavailable("as told".to_owned()));
+    let nothing = || Mood::Says(ShardError::Unavailable("injected error".to_owned()));
     (1..=2).for_each(|server| world.mood(server, nothing()));
     world.write(1, 60_000);
     world.pass(2000);
-    let used = world.using().expect("one of them is in use");
+    let used = world.using().expect("the client is connected");
     let leads_there = |to: &std::net::SocketAddr| world.servers[to].node == used;
     let (first, second): (Vec<_>, Vec<_>) = world.conns.iter().partition(|(_, to)| leads_there(to));
     let (first, second) = (*first[0].0, *second[0].0);
     let told = [(second, other.clone()), (first, world.layout.clone())];
     world.back.extend(told.map(|(id, layout)| (id, ToClient::Layout(layout))));
     while world.step_back() {}
-    assert_eq!(world.client.layout().cluster, world.layout.cluster, "that of the one in use");
+    assert_eq!(
+        world.client.layout().cluster,
+        world.layout.cluster,
+        "the current server's cluster wins"
+    );
     world.close(first);
     assert_eq!(world.client.layout(), &other);
 }

@@ -1,4 +1,4 @@
-//! A server that says that it is there, and never answers what it is asked: its disk hangs.
+//! Tests with a server that answers pings but not requests, as when its disk hangs.
 
 use super::super::*;
 use super::world::*;
@@ -7,7 +7,7 @@ fn is_done(world: &World, ticket: TicketId) -> bool {
     matches!(world.answers.get(&ticket), Some(Ok(_)))
 }
 
-/// Three servers, the one in use hangs from now on; with a session, if it is asked for.
+/// Three servers, of which the current one hangs. If `session`, a session is opened first.
 fn hanging(session: bool) -> (World, NodeId) {
     let mut world = World::of(3);
     if session {
@@ -15,14 +15,14 @@ fn hanging(session: bool) -> (World, NodeId) {
         world.settle();
         assert!(is_done(&world, ready));
     }
-    let first = world.using().expect("one is in use");
+    let first = world.using().expect("the client is connected");
     world.mood(u8::try_from(first.0).unwrap(), Mood::Hangs);
     (world, first)
 }
 
 #[test]
-fn what_a_server_never_answers_another_one_is_asked_for_and_it_is_done_once() {
-    // With a session a statement runs, which may take long; before it nothing does.
+fn hung_write_is_retried_elsewhere_and_applied_once() {
+    // A statement may legitimately run long, so failover takes longer than when opening a session.
     for (session, within) in [(false, 6_000), (true, 16_000)] {
         let (mut world, first) = hanging(session);
         let tickets: Vec<TicketId> = (1..=3).map(|key| world.write(key, 60_000)).collect();
@@ -35,7 +35,7 @@ fn what_a_server_never_answers_another_one_is_asked_for_and_it_is_done_once() {
 }
 
 #[test]
-fn a_session_whose_opening_was_lost_on_the_way_is_asked_for_again() {
+fn lost_session_request_is_retried() {
     let mut world = World::of(1);
     let first = world.write(1, 2000);
     world.there.retain(|(_, message)| !matches!(message, ToServer::Sql { .. }));
@@ -47,7 +47,7 @@ fn a_session_whose_opening_was_lost_on_the_way_is_asked_for_again() {
 }
 
 #[test]
-fn requests_with_little_time_do_not_stay_with_a_server_that_hangs() {
+fn short_timeouts_still_detect_a_hung_server() {
     for session in [false, true] {
         let (mut world, first) = hanging(session);
         for key in 1..=20 {
@@ -63,14 +63,14 @@ fn requests_with_little_time_do_not_stay_with_a_server_that_hangs() {
 }
 
 #[test]
-fn a_server_that_runs_a_long_statement_is_not_left() {
+fn long_statement_does_not_cause_failover() {
     let mut world = World::of(3);
     let ready = world.write(0, 1000);
     world.settle();
     assert!(is_done(&world, ready));
     for kind in [Kind::Write, Kind::Read(Reading::Local)] {
         let ticket = world.request(kind, 1, 60_000);
-        let running = world.there.pop_front().expect("it is sent");
+        let running = world.there.pop_front().expect("the request was sent");
         assert!(matches!(running.1, ToServer::Sql { .. }));
         world.pass(12_000);
         assert!(!world.answers.contains_key(&ticket));
@@ -82,15 +82,15 @@ fn a_server_that_runs_a_long_statement_is_not_left() {
 }
 
 #[test]
-fn a_server_is_not_left_while_a_long_message_is_on_its_way() {
+fn slow_large_message_does_not_cause_failover() {
     let mut world = World::of(3);
     let ready = world.write(0, 1000);
     world.settle();
     assert!(is_done(&world, ready));
     let ticket = world.write(1, 60_000);
-    let long = world.there.pop_front().expect("it is sent");
+    let long = world.there.pop_front().expect("the request was sent");
     for _ in 0..80 {
-        // What is asked later waits behind it.
+        // Pings queue behind the large message.
         world.tick(500);
         world.part_of_a_message(long.0);
     }

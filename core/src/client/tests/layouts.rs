@@ -1,3 +1,5 @@
+//! Tests of how a client merges layouts and copy reports from servers.
+
 use super::super::*;
 use super::world::{LOG, Mood, World};
 use crate::copies::{CopyProgress, CopyState};
@@ -10,7 +12,7 @@ fn layout() -> Layout {
 }
 
 #[test]
-fn a_layout_that_comes_late_takes_nothing_back() {
+fn older_layout_is_ignored() {
     reaches!(OlderLayout);
     let first = layout();
     let mut newer = first.clone();
@@ -18,18 +20,18 @@ fn a_layout_that_comes_late_takes_nothing_back() {
     newer.servers.pop();
     let mut held = first.clone();
     assert!(held.merge(newer.clone()));
-    assert!(!held.merge(first), "it is older");
+    assert!(!held.merge(first), "an older layout changes nothing");
     assert_eq!(held, newer);
 }
 
 #[test]
-fn an_owner_goes_by_its_term_whatever_the_version() {
+fn owner_with_higher_term_wins_regardless_of_version() {
     let first = layout();
     let mut owned = first.clone();
     (owned.shards[0].owner, owned.shards[0].term) = (Some(NodeId(3)), Term(5));
     let mut newer = first.clone();
     newer.version = ConfigVersion(2);
-    // The newer document from a server that has not heard of the owner, and the reverse.
+    // One layout has the newer version and the other the newer owner. Merge them in both orders.
     for order in [[owned.clone(), newer.clone()], [newer, owned]] {
         let mut held = first.clone();
         for told in order {
@@ -41,18 +43,18 @@ fn an_owner_goes_by_its_term_whatever_the_version() {
 }
 
 #[test]
-fn a_cluster_that_was_merged_into_another_is_left_for_it() {
+fn layout_of_another_cluster_replaces_the_current_one() {
     let mut held = layout();
     held.version = ConfigVersion(90);
     let mut other = layout();
     other.cluster = Some(ClusterId(2));
     assert!(held.merge(other.clone()));
     assert_eq!(held, other);
-    assert!(!held.merge(Layout::default()), "one that knows nothing says nothing");
+    assert!(!held.merge(Layout::default()), "an empty layout changes nothing");
 }
 
 #[test]
-fn how_far_copies_are_is_told_as_the_server_in_use_knows_it() {
+fn copy_reports_follow_the_current_server() {
     let mut world = World::of(3);
     let receiving = |done| {
         let progress = CopyProgress { done, total: 100, ..CopyProgress::from(NodeId(1)) };
@@ -66,16 +68,16 @@ fn how_far_copies_are_is_told_as_the_server_in_use_knows_it() {
         };
         world.events.iter().filter_map(copies).collect::<Vec<_>>()
     };
-    assert!(told(&world).is_empty(), "all are whole at first");
-    let id = *world.conns.keys().next().expect("it is connected");
+    assert!(told(&world).is_empty(), "all copies are healthy initially");
+    let id = *world.conns.keys().next().expect("the client is connected");
     for done in [10, 10, 60] {
         world.back.push_back((id, ToClient::Copies(receiving(done))));
         world.settle();
     }
-    assert_eq!(told(&world), [receiving(10), receiving(60)], "what is told again is not");
+    assert_eq!(told(&world), [receiving(10), receiving(60)], "a repeated report is not emitted");
     assert_eq!(world.client.copies(), receiving(60));
-    // Another server is asked, and knows of none.
-    let first = u8::try_from(world.using().expect("one is in use").0).unwrap();
+    // After failover, the new server reports no unhealthy copies.
+    let first = u8::try_from(world.using().expect("the client is connected").0).unwrap();
     world.crash(first);
     world.settle();
     world.pass(3000);
@@ -85,17 +87,17 @@ fn how_far_copies_are_is_told_as_the_server_in_use_knows_it() {
 }
 
 #[test]
-fn a_server_that_is_behind_does_not_say_for_others_which_databases_there_are() {
+fn unknown_database_from_a_lagging_server_is_retried() {
     let mut world = World::of(2);
-    let id = *world.conns.keys().next().expect("it is connected");
+    let id = *world.conns.keys().next().expect("the client is connected");
     let newest = Layout { version: ConfigVersion(5), ..world.layout.clone() };
     world.back.push_back((id, ToClient::Layout(newest.clone())));
     world.settle();
-    let first = u8::try_from(world.using().expect("one is in use").0).unwrap();
+    let first = u8::try_from(world.using().expect("the client is connected").0).unwrap();
     let unknown = ShardError::UnknownDatabase { name: "demo".to_owned() };
     world.mood(3 - first, Mood::Says(unknown.clone()));
     world.crash(first);
-    // Nobody else is there: at the end its word is all there is.
+    // No other server is up, so the error is reported at the deadline.
     let short = world.write(1, 3000);
     world.pass(2000);
     assert!(!world.answers.contains_key(&short), "{:?}", world.answers);
@@ -110,10 +112,10 @@ fn a_server_that_is_behind_does_not_say_for_others_which_databases_there_are() {
 }
 
 #[test]
-fn nothing_is_kept_of_servers_and_databases_that_are_gone() {
+fn state_of_removed_servers_and_databases_is_pruned() {
     let mut world = World::with(1, |config| config.strategy = Strategy::RoundRobinRequest);
     world.settle();
-    let id = *world.conns.keys().next().expect("it is connected");
+    let id = *world.conns.keys().next().expect("the client is connected");
     for number in 2..120_u8 {
         let mut layout = world.layout.clone();
         layout.version = ConfigVersion(number.into());
@@ -131,18 +133,20 @@ fn nothing_is_kept_of_servers_and_databases_that_are_gone() {
     }
 }
 
-/// Seed 9745291: connected to a server that has just founded a cluster of its own, it forgot what it had written.
+/// Seed 9745291: a client connected to a freshly bootstrapped cluster and forgot its write
+/// position.
 #[test]
-fn what_was_seen_outlives_a_look_at_another_cluster() {
+fn read_position_survives_a_layout_of_another_cluster() {
     let mut world = World::of(1);
     world.settle();
-    let id = *world.conns.keys().next().expect("it is connected");
+    let id = *world.conns.keys().next().expect("the client is connected");
     let read = world.request(Kind::Read(Reading::Session), 0, 1000);
     world.pass(1000);
     assert!(world.answers[&read].is_ok(), "{:?}", world.answers[&read]);
     let cluster = Some(ClusterId(77));
     let other = Layout { cluster, shards: Vec::new(), ..world.layout.clone() };
-    // Seed 9745450: nor did it know one for dropped from which a server that was cut off still read.
+    // Seed 9745450: it must also survive a drop, because a partitioned server may still serve the
+    // database.
     let (version, own) = (ConfigVersion(9), world.layout.clone());
     let dropped = Layout { version, shards: Vec::new(), ..own.clone() };
     for layout in [other, own, dropped] {

@@ -1,4 +1,4 @@
-//! A client in a small world of servers, by hand and by random schedules.
+//! Scripted and randomized tests of the client against simulated servers.
 
 mod behaviour;
 mod explore;

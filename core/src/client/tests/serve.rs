@@ -1,3 +1,5 @@
+//! Tests of the server side of a client connection: permissions, limits and timeouts.
+
 use super::super::*;
 use super::world::World;
 use crate::engine::{Statement, Transaction, Value};
@@ -17,7 +19,7 @@ fn once() -> Once {
 const READ: SqlKind = SqlKind::Read(Consistency::AsConfigured);
 
 #[test]
-fn each_may_do_what_his_rights_say_and_nobody_more() {
+fn access_levels_are_enforced() {
     let restore = SqlKind::Restore(Upload { node: NodeId(1), number: 1 });
     let cases = [
         (READ, Some(Rights::Read)),
@@ -35,7 +37,7 @@ fn each_may_do_what_his_rights_say_and_nobody_more() {
             match served {
                 Ok(Served::Ask(1, request)) => {
                     assert!(may, "{kind:?} {rights:?}");
-                    assert_eq!(request.timeout, TIMEOUT_MAX, "however long it asks for");
+                    assert_eq!(request.timeout, TIMEOUT_MAX, "the timeout must be capped");
                     assert_eq!(service.under_way(), 1);
                 }
                 Ok(Served::Send(ToClient::Denied { id: 1, .. })) => {
@@ -49,7 +51,7 @@ fn each_may_do_what_his_rights_say_and_nobody_more() {
 }
 
 #[test]
-fn what_cannot_be_split_has_all_the_time_of_its_request() {
+fn indivisible_statement_gets_the_full_timeout() {
     let mut world = World::of(3);
     let ready = world.write(0, 1000);
     world.settle();
@@ -59,7 +61,7 @@ fn what_cannot_be_split_has_all_the_time_of_its_request() {
         let Some((_, ToServer::Sql { id, transaction, kind, timeout_ms, .. })) =
             world.there.pop_back()
         else {
-            panic!("it is not sent")
+            panic!("the request was not sent")
         };
         let message = ToServer::Sql {
             id,
@@ -75,11 +77,14 @@ fn what_cannot_be_split_has_all_the_time_of_its_request() {
         }
     };
     assert_eq!(given(&mut world, "CREATE INDEX i ON t(a)"), 600);
-    assert!(given(&mut world, "UPDATE t SET a = 1") < 10, "another server may do better");
+    assert!(
+        given(&mut world, "UPDATE t SET a = 1") < 10,
+        "other statements get the attempt timeout"
+    );
 }
 
 #[test]
-fn each_request_is_answered_once_under_its_number_and_the_number_is_free_then() {
+fn request_id_is_answered_once_and_then_reusable() {
     let mut service = Service::default();
     assert!(matches!(service.received(sql(7, READ), Rights::Read), Ok(Served::Ask(7, _))));
     assert_eq!(service.received(sql(7, READ), Rights::Read), Err(NumberInUse(7)));
@@ -93,7 +98,7 @@ fn each_request_is_answered_once_under_its_number_and_the_number_is_free_then() 
 }
 
 #[test]
-fn no_more_is_under_way_than_may_be() {
+fn in_flight_count_is_limited() {
     let mut service = Service::default();
     for id in 0..FLIGHTS_MAX as u64 {
         assert!(matches!(service.received(sql(id, READ), Rights::Read), Ok(Served::Ask(..))));
@@ -105,13 +110,13 @@ fn no_more_is_under_way_than_may_be() {
 }
 
 #[test]
-fn what_is_under_way_holds_no_more_than_may_be() {
+fn in_flight_bytes_are_limited() {
     let mut service = Service::default();
     let large = |id| {
         let ToServer::Sql { id, database, shard, mut transaction, kind, timeout_ms } =
             sql(id, READ)
         else {
-            panic!("it is a request")
+            panic!("expected a SQL request")
         };
         let args = vec![Value::Blob(vec![0; FLIGHT_BYTES_MAX * 2 / 3])];
         transaction.statements.push(Statement { args, ..Statement::default() });
@@ -120,7 +125,7 @@ fn what_is_under_way_holds_no_more_than_may_be() {
     let is_busy = |said| matches!(said, Ok(Served::Send(ToClient::Reply { .. })));
     assert!(!is_busy(service.received(large(1), Rights::Read)));
     assert!(is_busy(service.received(large(2), Rights::Read)));
-    assert!(!is_busy(service.received(sql(3, READ), Rights::Read)), "there is room for that");
+    assert!(!is_busy(service.received(sql(3, READ), Rights::Read)), "a small request still fits");
     for id in [1, 3] {
         assert!(service.replied(id, Reply::Failed(ShardError::TimedOut), None).is_some());
     }
@@ -128,7 +133,7 @@ fn what_is_under_way_holds_no_more_than_may_be() {
 }
 
 #[test]
-fn what_a_client_may_not_do_it_is_told_at_once_and_not_asked_of_others() {
+fn permission_error_is_reported_without_retry() {
     let mut world = World::of(3);
     world.read_only = true;
     let write = world.write(1, 5000);
@@ -139,7 +144,7 @@ fn what_a_client_may_not_do_it_is_told_at_once_and_not_asked_of_others() {
         "{told:?}"
     );
     assert!(world.keys.is_empty());
-    // The next is asked anew: a role may have been given meanwhile.
+    // The denial is not cached, because the user's role may have changed.
     world.read_only = false;
     let write = world.write(2, 5000);
     world.pass(2_000);

@@ -1,4 +1,4 @@
-//! When a client asks for a session, and what it keeps of those that it has no use for.
+//! Tests of when a client opens sessions and how it discards unused ones.
 
 use super::super::*;
 use super::world::*;
@@ -10,7 +10,7 @@ fn unknown() -> ShardError {
 }
 
 #[test]
-fn a_write_that_follows_a_refused_one_is_done_as_soon_as_it_can_be() {
+fn failed_write_does_not_delay_the_next_one() {
     let few = ShardError::NoQuorum { missing: vec![NodeId(2)], needed: 2, voters: 3 };
     for error in [unknown(), few] {
         let mut world = World::of(3);
@@ -30,7 +30,7 @@ fn a_write_that_follows_a_refused_one_is_done_as_soon_as_it_can_be() {
 }
 
 #[test]
-fn names_that_do_not_exist_leave_nothing_behind() {
+fn unknown_databases_leave_no_session_state() {
     for refused in [true, false] {
         let mut world = World::of(1);
         world.mood(1, Mood::Says(unknown()));
@@ -45,7 +45,7 @@ fn names_that_do_not_exist_leave_nothing_behind() {
 }
 
 #[test]
-fn sessions_that_nobody_waits_for_any_more_are_bounded() {
+fn abandoned_sessions_are_bounded() {
     for mood in [Mood::Hangs, Mood::Says(ShardError::Busy)] {
         let mut world = World::with(1, |config| config.requests_max = 50);
         world.settle();
@@ -68,7 +68,7 @@ fn sessions_that_nobody_waits_for_any_more_are_bounded() {
 }
 
 #[test]
-fn a_session_goes_with_its_shard_once_all_of_it_is_answered() {
+fn session_of_a_removed_shard_is_dropped_once_drained() {
     let mut world = World::of(1);
     let first = world.write(1, 1000);
     world.settle();
@@ -76,23 +76,23 @@ fn a_session_goes_with_its_shard_once_all_of_it_is_answered() {
     let tell = |world: &mut World, version: u64, change: fn(&mut Layout)| {
         world.layout.version = ConfigVersion(version);
         change(&mut world.layout);
-        let id = *world.conns.keys().next().expect("it is connected");
+        let id = *world.conns.keys().next().expect("the client is connected");
         world.back.push_back((id, ToClient::Layout(world.layout.clone())));
         while world.step_back() {}
     };
     tell(&mut world, 2, |_| {});
-    assert_eq!(world.client.held().sessions, 1, "its shard is there");
-    // One that may have run is asked for under its name for as long as it has time.
+    assert_eq!(world.client.held().sessions, 1, "the shard still exists");
+    // A write that may have run must keep its session until it completes.
     let second = world.write(2, 5000);
     tell(&mut world, 3, |layout| layout.shards.clear());
-    assert_eq!(world.client.held().sessions, 1, "one is not answered");
+    assert_eq!(world.client.held().sessions, 1, "a write is outstanding");
     world.settle();
     assert!(world.answers[&second].is_ok());
     tell(&mut world, 4, |_| {});
     assert_eq!(world.client.held().sessions, 0);
 }
 
-/// A session is open, and all its places are taken.
+/// A world with an open session that has no free sequence numbers.
 fn full(ms: u64) -> World {
     let mut world = World::of(1);
     let ready = world.write(0, 1000);
@@ -103,21 +103,21 @@ fn full(ms: u64) -> World {
 }
 
 #[test]
-fn all_places_are_taken_again_once_the_answer_that_held_them_up_is_there() {
+fn oldest_response_frees_the_whole_session_window() {
     let mut world = full(5000);
     (257..=600).for_each(|key| _ = world.write(key, 5000));
     assert_eq!(world.there.len(), 256);
     while world.step_there() {}
-    let first = world.back.pop_front().expect("it is answered");
+    let first = world.back.pop_front().expect("a response is queued");
     while world.step_back() {}
-    assert_eq!(world.there.len(), 0, "the answers beyond the first are kept at the server");
+    assert_eq!(world.there.len(), 0, "the window is blocked by the first write");
     world.back.push_back(first);
     while world.step_back() {}
     assert_eq!(world.there.len(), 256);
 }
 
 #[test]
-fn a_write_is_not_forgotten_behind_those_that_ran_out_of_time_before_their_turn() {
+fn write_queued_behind_expired_writes_is_still_sent() {
     let mut world = full(1000);
     (257..=512).for_each(|key| _ = world.write(key, 1500));
     let last = world.write(513, 60_000);

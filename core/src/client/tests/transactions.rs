@@ -1,4 +1,4 @@
-//! Interactive transactions of a client.
+//! Tests of interactive transactions in the client.
 
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
@@ -8,16 +8,16 @@ use super::world::*;
 use crate::marks::reaches;
 use crate::shard::{ShardError, SqlKind, TransactionId};
 
-/// Begins one, with all servers well.
+/// Begins a transaction while all servers are healthy.
 fn begun(world: &mut World) -> TransactionId {
     let ticket = world.request(Kind::Begin, 0, 2000);
     world.settle();
     let Ok(done) = &world.answers[&ticket] else { panic!("{:?}", world.answers) };
-    done.transaction.expect("it is open")
+    done.transaction.expect("the transaction is open")
 }
 
 fn used(world: &World) -> u8 {
-    u8::try_from(world.using().expect("one is in use").0).unwrap()
+    u8::try_from(world.using().expect("the client is connected").0).unwrap()
 }
 
 fn is_lost(answer: Option<&Answer>) -> bool {
@@ -25,35 +25,35 @@ fn is_lost(answer: Option<&Answer>) -> bool {
 }
 
 #[test]
-fn a_transaction_is_begun_goes_step_by_step_and_is_done_when_it_is_finished() {
+fn transaction_commits_after_its_steps() {
     let mut world = World::of(3);
     let of = begun(&mut world);
     for key in [1, 2] {
         let step = world.request(Kind::Step(of), key, 1000);
         world.settle();
-        assert_eq!(world.answers[&step].as_ref().expect("it ran").rows[0].affected, 1);
+        assert_eq!(world.answers[&step].as_ref().expect("the step succeeded").rows[0].affected, 1);
     }
-    assert!(world.keys.is_empty(), "nothing is done yet");
+    assert!(world.keys.is_empty(), "nothing is committed yet");
     let finish = world.request(Kind::Finish(of), 0, 1000);
     world.settle();
-    let at = world.answers[&finish].as_ref().expect("it is done").at;
+    let at = world.answers[&finish].as_ref().expect("the commit succeeded").at;
     assert_eq!((at.index.0, world.keys.len()), (world.index, 2));
-    // What it did is seen by whoever reads as usual.
+    // A session read sees the commit.
     let read = world.request(Kind::Read(Reading::Session), 0, 1000);
     world.servers.values_mut().for_each(|server| server.applied = at.index.0);
     world.settle();
-    assert!(world.answers[&read].as_ref().expect("it is there").at >= at);
+    assert!(world.answers[&read].as_ref().expect("the read succeeded").at >= at);
 }
 
 #[test]
-fn its_session_is_open_before_it_is_for_nobody_else_writes_then() {
+fn session_is_opened_before_begin() {
     let mut world = World::of(3);
     begun(&mut world);
     assert_eq!(world.sessions.len(), 1);
 }
 
 #[test]
-fn its_session_is_another_one_when_the_last_may_end_before_it_is_committed() {
+fn session_near_expiry_is_replaced_before_begin() {
     let mut world = World::of(3);
     for quiet in [599_000, 1000] {
         let of = begun(&mut world);
@@ -62,17 +62,17 @@ fn its_session_is_another_one_when_the_last_may_end_before_it_is_committed() {
         assert!(world.answers[&finish].is_ok(), "{:?}", world.answers);
         world.pass(quiet);
     }
-    assert_eq!(world.sessions.len(), 2, "one after ten quiet minutes");
+    assert_eq!(world.sessions.len(), 2, "a new session after ten idle minutes");
     begun(&mut world);
-    assert_eq!(world.sessions.len(), 2, "the last is used");
+    assert_eq!(world.sessions.len(), 2, "the fresh session is reused");
 }
 
 #[test]
-fn it_is_committed_though_all_writes_of_the_session_wait_for_that() {
+fn commit_proceeds_when_the_session_window_is_full() {
     let mut world = World::of(3);
     let of = begun(&mut world);
     let writes = (1..=300).map(|key| world.write(key, 10_000)).collect::<Vec<_>>();
-    // The owner answers none of them while the transaction is open.
+    // The owner blocks these writes while the transaction is open.
     let waiting = std::mem::take(&mut world.there);
     let finish = world.request(Kind::Finish(of), 0, 2000);
     world.settle();
@@ -83,7 +83,7 @@ fn it_is_committed_though_all_writes_of_the_session_wait_for_that() {
 }
 
 #[test]
-fn a_statement_that_fails_leaves_the_transaction_open() {
+fn failed_statement_leaves_the_transaction_open() {
     let mut world = World::of(3);
     let of = begun(&mut world);
     let bad = world.request(Kind::Step(of), -1, 1000);
@@ -97,7 +97,7 @@ fn a_statement_that_fails_leaves_the_transaction_open() {
 }
 
 #[test]
-fn a_step_whose_answer_is_lost_loses_the_transaction_and_undoes_it() {
+fn lost_step_response_rolls_back_the_transaction() {
     reaches!(TransactionLost);
     for mood in [Mood::DoesAndDrops, Mood::Unsure] {
         let mut world = World::of(3);
@@ -110,14 +110,17 @@ fn a_step_whose_answer_is_lost_loses_the_transaction_and_undoes_it() {
         assert!(is_lost(world.answers.get(&step)), "{mood:?}: {:?}", world.answers);
         world.mood(first, Mood::Well);
         world.pass(2000);
-        // One whose connection went down with it is found by the owner, when nothing is asked.
-        assert!(mood == Mood::DoesAndDrops || world.open.is_none(), "{mood:?}: open still");
+        // If the connection was lost too, the owner's idle timeout ends the transaction instead.
+        assert!(
+            mood == Mood::DoesAndDrops || world.open.is_none(),
+            "{mood:?}: the transaction is still open"
+        );
         assert!(world.keys.is_empty());
     }
 }
 
 #[test]
-fn a_server_that_is_left_for_what_one_shard_could_not_do_answers_what_it_runs() {
+fn reads_and_steps_drain_on_the_old_server_after_failover() {
     let mut world = World::of(3);
     let of = begun(&mut world);
     let first = used(&world);
@@ -131,15 +134,15 @@ fn a_server_that_is_left_for_what_one_shard_could_not_do_answers_what_it_runs() 
     world.pass(500);
     assert!(world.answers[&elsewhere].is_ok(), "{:?}", world.answers);
     assert_ne!(used(&world), first);
-    assert!(!world.answers.contains_key(&read), "nobody else is asked");
+    assert!(!world.answers.contains_key(&read), "the read must not be resent");
     world.back.extend(answers);
     world.settle();
     assert!([step, read].iter().all(|ticket| world.answers[ticket].is_ok()), "{:?}", world.answers);
-    assert_eq!(world.conns.len(), 1, "then it is not needed any more");
+    assert_eq!(world.conns.len(), 1, "the drained connection must be closed");
 }
 
 #[test]
-fn a_step_that_is_not_answered_in_its_time_loses_the_transaction() {
+fn step_timeout_loses_the_transaction() {
     let mut world = World::with(3, |config| config.silence = std::time::Duration::from_secs(60));
     world.settle();
     let of = begun(&mut world);
@@ -152,18 +155,18 @@ fn a_step_that_is_not_answered_in_its_time_loses_the_transaction() {
 }
 
 #[test]
-fn a_transaction_that_waits_for_its_turn_keeps_its_place() {
+fn queued_begin_keeps_its_place() {
     let mut world = World::of(3);
     let first = begun(&mut world);
     let finish = world.request(Kind::Finish(first), 0, 1000);
     world.settle();
     assert!(world.answers[&finish].is_ok());
     let ticket = world.request(Kind::Begin, 0, 30_000);
-    let waiting = world.there.pop_front().expect("it is sent");
+    let waiting = world.there.pop_front().expect("the request was sent");
     let ToServer::Sql { kind: SqlKind::Begin, timeout_ms, .. } = waiting.1 else {
         panic!("{waiting:?}")
     };
-    assert_eq!(timeout_ms, 15_000, "the server keeps it in its queue for so long");
+    assert_eq!(timeout_ms, 15_000, "begin gets half of the remaining time");
     world.pass(14_000);
     world.there.push_back(waiting);
     world.settle();
@@ -172,7 +175,7 @@ fn a_transaction_that_waits_for_its_turn_keeps_its_place() {
 }
 
 #[test]
-fn a_transaction_that_a_server_never_begins_is_begun_by_another() {
+fn unanswered_begin_is_retried_elsewhere() {
     let mut world = World::of(3);
     let first = begun(&mut world);
     let finish = world.request(Kind::Finish(first), 0, 1000);
@@ -180,7 +183,7 @@ fn a_transaction_that_a_server_never_begins_is_begun_by_another() {
     assert!(world.answers[&finish].is_ok());
     let hangs = used(&world);
     let ticket = world.request(Kind::Begin, 0, 30_000);
-    let lost = world.there.pop_front().expect("it is sent");
+    let lost = world.there.pop_front().expect("the request was sent");
     assert!(matches!(lost.1, ToServer::Sql { kind: SqlKind::Begin, .. }));
     world.pass(20_000);
     assert!(world.answers.get(&ticket).is_some_and(Result::is_ok), "{:?}", world.answers);
@@ -188,7 +191,7 @@ fn a_transaction_that_a_server_never_begins_is_begun_by_another() {
 }
 
 #[test]
-fn a_step_that_certainly_did_not_run_is_asked_for_again() {
+fn step_that_did_not_run_is_retried() {
     for error in [ShardError::Busy, ShardError::NotOwner { owner: None }, ShardError::TimedOut] {
         let mut world = World::of(3);
         let of = begun(&mut world);
@@ -199,12 +202,12 @@ fn a_step_that_certainly_did_not_run_is_asked_for_again() {
         world.mood(first, Mood::Well);
         world.pass(1000);
         assert!(matches!(world.answers.get(&step), Some(Ok(_))), "{error}: {:?}", world.answers);
-        assert_eq!(world.open, Some((of, vec![1])), "{error}: it ran once");
+        assert_eq!(world.open, Some((of, vec![1])), "{error}: the step must run once");
     }
 }
 
 #[test]
-fn a_finish_whose_answer_is_lost_is_sent_again_and_done_once() {
+fn commit_with_lost_response_is_retried_and_applied_once() {
     reaches!(OutcomeInDoubt);
     for mood in [Mood::DoesAndDrops, Mood::Unsure] {
         let mut world = World::of(3);
@@ -224,7 +227,7 @@ fn a_finish_whose_answer_is_lost_is_sent_again_and_done_once() {
 }
 
 #[test]
-fn a_finish_of_one_that_is_gone_is_told_so_at_once() {
+fn commit_of_a_lost_transaction_fails_immediately() {
     let mut world = World::of(3);
     let of = begun(&mut world);
     world.open = None;
@@ -234,7 +237,7 @@ fn a_finish_of_one_that_is_gone_is_told_so_at_once() {
 }
 
 #[test]
-fn a_finish_whose_session_is_gone_does_not_wait_for_another_one() {
+fn commit_with_an_expired_session_fails_immediately() {
     reaches!(SessionReplaced);
     let mut world = World::of(3);
     let of = begun(&mut world);
@@ -246,7 +249,7 @@ fn a_finish_whose_session_is_gone_does_not_wait_for_another_one() {
 }
 
 #[test]
-fn one_that_begins_when_nobody_waits_any_more_is_undone() {
+fn cancelled_begin_is_rolled_back() {
     reaches!(OrphanUndone);
     let mut world = World::of(3);
     let first = begun(&mut world);
@@ -255,31 +258,33 @@ fn one_that_begins_when_nobody_waits_any_more_is_undone() {
     assert!(world.answers[&ended].is_ok());
     let ticket = world.request(Kind::Begin, 0, 2000);
     world.step_there();
-    assert!(world.open.is_some(), "the answer is on its way");
+    assert!(world.open.is_some(), "the response is in flight");
     world.forget(ticket);
     world.settle();
     assert_eq!((world.open.clone(), world.client.held().flights), (None, 0));
 }
 
-/// What an application asks for next in a transaction of two steps, and how it must end.
+/// The progress of a two-step transaction.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Stage {
     Begin,
     Step(TransactionId, i64),
     Finish(TransactionId),
-    /// Done so often, at least and at most.
+    /// Finished. It must have been applied between these minimum and maximum times.
     Over(u32, u32),
 }
 
 fn next(stage: Stage, first_key: i64, answer: &Answer) -> Stage {
     match (stage, answer) {
-        (Stage::Begin, Ok(done)) => Stage::Step(done.transaction.expect("it is open"), first_key),
+        (Stage::Begin, Ok(done)) => {
+            Stage::Step(done.transaction.expect("the transaction is open"), first_key)
+        }
         (Stage::Step(of, key), Ok(_)) if key == first_key => Stage::Step(of, key + 1),
         (Stage::Step(of, _), Ok(_)) => Stage::Finish(of),
         (Stage::Finish(_), Ok(_)) => Stage::Over(1, 1),
         (Stage::Finish(_), Err(ClientError::OutcomeUnknown { .. })) => Stage::Over(0, 1),
         (_, Err(ClientError::TimedOut { .. } | ClientError::Shard(_))) => Stage::Over(0, 0),
-        other => panic!("told {other:?}"),
+        other => panic!("unexpected result {other:?}"),
     }
 }
 
@@ -289,7 +294,7 @@ fn explore(seed: u64) -> [bool; 3] {
     let mut world = World::with(3, |config| {
         config.strategy = [Strategy::Sticky, Strategy::RoundRobinRequest][(seed % 2) as usize];
     });
-    // By the first of its two keys: where it is, and the ticket that it waits for.
+    // Each transaction's first key, its stage and its pending request.
     let mut all: Vec<(i64, Stage, TicketId)> = Vec::new();
     for step in 0..600u64 {
         let server = u8::try_from(below(3) + 1).unwrap();
@@ -306,7 +311,7 @@ fn explore(seed: u64) -> [bool; 3] {
             86..90 => world.start(server),
             90 => world.conns.keys().next().copied().into_iter().for_each(|id| world.close(id)),
             91 if below(3) == 0 => world.sessions.clear(),
-            // The owner ends what takes too long.
+            // The owner times out the open transaction.
             92 => world.open = None,
             93 => {
                 let moods = [
@@ -336,14 +341,17 @@ fn explore(seed: u64) -> [bool; 3] {
     for (key, stage, _) in all {
         let Stage::Over(least, most) = stage else { panic!("seed {seed}: {key} is at {stage:?}") };
         let times = [key, key + 1].map(|key| world.keys.get(&key).copied().unwrap_or_default());
-        assert_eq!(times[0], times[1], "seed {seed}: half of {key} was done");
-        assert!((least..=most).contains(&times[0]), "seed {seed}: {key} done {times:?}, {stage:?}");
+        assert_eq!(times[0], times[1], "seed {seed}: transaction {key} was applied partially");
+        assert!(
+            (least..=most).contains(&times[0]),
+            "seed {seed}: transaction {key} was applied {times:?} times, expected {stage:?}"
+        );
         reached[usize::try_from(least + most).unwrap()] = true;
     }
     reached
 }
 
-/// Each whose answer is there asks for what comes next.
+/// Sends the next request of each transaction whose previous one has completed.
 fn go_on(world: &mut World, all: &mut [(i64, Stage, TicketId)]) {
     for (key, stage, ticket) in all {
         let Some(answer) = world.answers.get(ticket).filter(|_| !matches!(stage, Stage::Over(..)))
@@ -360,9 +368,9 @@ fn go_on(world: &mut World, all: &mut [(i64, Stage, TicketId)]) {
 }
 
 #[test]
-fn random_failures_leave_each_transaction_done_once_as_a_whole_or_not_at_all() {
+fn transactions_are_atomic_and_exactly_once_under_random_failures() {
     let reached: Vec<[bool; 3]> = (0..1500).map(explore).collect();
-    for (what, name) in ["not done", "unknown", "done"].iter().enumerate() {
+    for (what, name) in ["not applied", "unknown", "done"].iter().enumerate() {
         let runs = reached.iter().filter(|run| run[what]).count();
         assert!(runs > 50, "{name} in {runs} runs");
     }

@@ -1,4 +1,5 @@
-//! A client among servers that keep one history, fail as they are told, and lose what is on its way.
+//! Test harness: one client and simulated servers that share a history, with injectable failures
+//! and message loss.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -15,20 +16,20 @@ use crate::shard::{
 pub(super) const LOG: LogId = LogId(7);
 pub(super) const DATABASE: DatabaseId = DatabaseId(1);
 
-/// How a server answers writes and linearizable reads.
+/// How a server handles writes and linearizable reads.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) enum Mood {
-    /// It does what it is asked.
+    /// Executes requests normally.
     Well,
-    /// It hears, and never answers: frozen, with all connections open.
+    /// Keeps its connections open but responds to nothing.
     Frozen,
-    /// It says that it is there, and never answers what it is asked, though that may be done.
+    /// Answers pings and executes requests, but never responds to them.
     Hangs,
-    /// It does what it is asked, and its answer is lost with the connection.
+    /// Executes the request and closes the connection without responding.
     DoesAndDrops,
-    /// It says this, and has done nothing.
+    /// Returns this error without executing the request.
     Says(ShardError),
-    /// It does it, and says that it does not know.
+    /// Executes the request but reports an unknown outcome.
     Unsure,
 }
 
@@ -36,7 +37,7 @@ pub(super) struct Server {
     pub node: NodeId,
     pub up: bool,
     pub mood: Mood,
-    /// How far its copy is.
+    /// The applied index of the server's copy.
     pub applied: u64,
     pub asked: u64,
 }
@@ -46,32 +47,32 @@ pub(super) struct World {
     pub client: Client,
     pub servers: BTreeMap<SocketAddr, Server>,
     pub conns: BTreeMap<ConnectionId, SocketAddr>,
-    /// On its way to servers, and back.
+    /// Messages in flight to the servers. `back` holds the opposite direction.
     pub there: VecDeque<(ConnectionId, ToServer)>,
     pub back: VecDeque<(ConnectionId, ToClient)>,
     pub answers: BTreeMap<TicketId, Answer>,
     pub events: Vec<Event>,
-    /// Sessions that are known.
+    /// The open sessions.
     pub sessions: BTreeSet<SessionId>,
-    /// What ran: by session and sequence, the position and the key that was inserted.
+    /// The log index and key of each executed write, by session and sequence number.
     pub ran: BTreeMap<(SessionId, u64), (u64, i64)>,
-    /// By key, how often it was inserted.
+    /// How often each key was inserted.
     pub keys: BTreeMap<i64, u32>,
     pub index: u64,
-    /// The interactive transaction that is open, and what was inserted in it.
+    /// The open interactive transaction and the keys that it has inserted.
     pub open: Option<(TransactionId, Vec<i64>)>,
     begun: u64,
     tickets: u64,
     pub dialed: Vec<SocketAddr>,
     pub layout: Layout,
-    /// The log of the database that has the name now.
+    /// The current log of the database, which changes if it is recreated.
     pub log: LogId,
-    /// The client's user may not write.
+    /// Whether the client's user lacks write permission.
     pub read_only: bool,
-    /// Servers that take so long to welcome the client, and whom they will welcome when.
+    /// Welcome delays by server. `welcomes` holds the scheduled ones.
     slow: BTreeMap<SocketAddr, Duration>,
     welcomes: Vec<(Time, ConnectionId, NodeId)>,
-    /// Servers that do not want the client, why, and whether they think that of all others.
+    /// Servers that reject the client, with the reason and whether it is permanent.
     refusing: BTreeMap<SocketAddr, (String, bool)>,
 }
 
@@ -151,7 +152,7 @@ impl World {
                     let refused = self.refusing.get(&to).cloned();
                     match self.servers.get(&to).filter(|server| server.up) {
                         Some(_) if refused.is_some() => {
-                            let (reason, final_) = refused.expect("it is");
+                            let (reason, final_) = refused.expect("checked by the guard");
                             self.back.push_back((id, ToClient::Refused { reason, final_ }));
                         }
                         Some(server) if self.slow.contains_key(&to) => {
@@ -174,14 +175,14 @@ impl World {
                 }
                 Output::Answer(ticket, answer) => {
                     let before = self.answers.insert(ticket, answer);
-                    assert_eq!(before, None, "{ticket:?} is answered twice");
+                    assert_eq!(before, None, "{ticket:?} got two results");
                 }
                 Output::Event(event) => self.events.push(event),
             }
         }
     }
 
-    /// The connection ends by itself: what is on its way is lost, the client hears of it.
+    /// Breaks a connection, dropping its messages and notifying the client.
     pub(super) fn close(&mut self, id: ConnectionId) {
         if self.conns.remove(&id).is_some() {
             self.there.retain(|(of, _)| *of != id);
@@ -201,7 +202,7 @@ impl World {
         self.servers.get_mut(&address(server)).expect("a server").up = true;
     }
 
-    /// From now on a server takes so long to welcome the client.
+    /// Delays the server's welcome on future connections.
     pub(super) fn slow(&mut self, server: u8, ms: u64) {
         self.slow.insert(address(server), Duration::from_millis(ms));
     }
@@ -259,7 +260,7 @@ impl World {
         self.handle(Input::Moving(id));
     }
 
-    /// A server gets the next message that is on its way to one.
+    /// Delivers the next message to a server. Returns whether there was one.
     pub(super) fn step_there(&mut self) -> bool {
         let Some((id, message)) = self.there.pop_front() else { return false };
         let Some(to) = self.conns.get(&id).copied() else { return true };
@@ -276,7 +277,7 @@ impl World {
         self.servers.get_mut(&to).expect("a server").asked += 1;
         let writes = !matches!(kind, SqlKind::Read(_));
         if self.read_only && writes {
-            let reason = "it needs the role writer".to_owned();
+            let reason = "this statement requires the writer role".to_owned();
             self.back.push_back((id, ToClient::Denied { id: number, reason }));
             return true;
         }
@@ -331,13 +332,13 @@ impl World {
                 Reply::Began { transaction }
             }
             SqlKind::Step(of) => match &mut self.open {
-                // Its keys are such that this one is there already.
+                // A negative key simulates a constraint violation.
                 Some((id, _)) if *id == of && key < 0 => {
                     let error = Some(SqlError {
                         statement: 0,
                         kind: SqlErrorKind::Constraint,
                         code: 1555,
-                        message: format!("the key {key} is there already"),
+                        message: format!("key {key} already exists"),
                     });
                     Reply::Stepped { rows: Vec::new(), error }
                 }
@@ -367,11 +368,12 @@ impl World {
                 }
                 Reply::Done { at: at(server.applied), rows: Vec::new() }
             }
-            other => panic!("no client asks for {other:?}"),
+            other => panic!("unexpected request {other:?}"),
         }
     }
 
-    /// What is done in a session, unless it was; `None`: there is nothing to do any more.
+    /// Applies a write unless it is a duplicate. `keys` is `None` if its transaction is no longer
+    /// open.
     fn done_once(&mut self, once: Once, keys: Option<Vec<i64>>) -> Reply {
         if !self.sessions.contains(&once.session) || once.log != self.log {
             return Reply::Failed(ShardError::SessionExpired);
@@ -391,7 +393,7 @@ impl World {
         Reply::Done { at, rows }
     }
 
-    /// The client gets the next message that is on its way to it.
+    /// Delivers the next message to the client. Returns whether there was one.
     pub(super) fn step_back(&mut self) -> bool {
         let Some((id, message)) = self.back.pop_front() else { return false };
         if self.conns.contains_key(&id) {
@@ -406,10 +408,10 @@ impl World {
                 return;
             }
         }
-        panic!("it does not settle");
+        panic!("messages never stop flowing");
     }
 
-    /// Time passes up to the client's next timer, or for so many milliseconds.
+    /// Advances time by `ms`, firing timers and delivering messages.
     pub(super) fn pass(&mut self, ms: u64) {
         let until = self.now + Duration::from_millis(ms);
         loop {
@@ -419,7 +421,7 @@ impl World {
             else {
                 break;
             };
-            assert!(due > self.now, "a timer that is due is not before now");
+            assert!(due > self.now, "the next timeout must be in the future");
             self.now = due;
             for (_, id, node) in self.welcomes.extract_if(.., |(at, ..)| *at <= due) {
                 self.back.push_back((id, ToClient::Welcome { node }));
@@ -432,7 +434,7 @@ impl World {
         self.settle();
     }
 
-    /// As [`World::pass`], and nothing is delivered.
+    /// Advances time by `ms` without delivering messages.
     pub(super) fn tick(&mut self, ms: u64) {
         self.now = self.now + Duration::from_millis(ms);
         self.handle(Input::Timer);
@@ -447,7 +449,7 @@ impl World {
 }
 
 fn lost() -> Reply {
-    let reason = "the owner does not know it".to_owned();
+    let reason = "the transaction is unknown to the owner".to_owned();
     Reply::Failed(ShardError::TransactionLost { reason })
 }
 

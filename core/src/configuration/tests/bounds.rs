@@ -1,4 +1,4 @@
-//! How large the document may get, and that it always fits the packet that carries it.
+//! Size limits of the configuration, which must always fit in one packet.
 
 use std::net::SocketAddr;
 
@@ -13,10 +13,10 @@ use crate::ids::{ClusterId, DatabaseId, Index, LogId, Start, Term};
 use crate::raft::{Body, Membership, Message, Snapshot};
 use crate::wire::{self, PACKET_BYTES_MAX, Packet};
 
-/// A document of so many servers with long names.
+/// A configuration with `count` servers that have long names.
 pub(super) fn servers(count: u128) -> Configuration {
     let mut document = cluster(&["a"]);
-    // Ids are random: nearly all take the longest form.
+    // Real ids are random, so nearly all have the longest encoding.
     for number in 2..=count {
         let join = ConfigCommand::Join {
             node: node(u128::MAX - number),
@@ -41,7 +41,7 @@ fn database(number: u128, shards: usize, servers: &str) -> ConfigCommand {
 }
 
 #[test]
-fn there_are_so_many_databases_and_no_more() {
+fn database_count_is_limited() {
     let mut held = Some(cluster(&["a"]));
     for number in 0..Configuration::DATABASES_MAX {
         let id = DatabaseId(number as u128);
@@ -54,7 +54,7 @@ fn there_are_so_many_databases_and_no_more() {
 }
 
 #[test]
-fn there_are_so_many_shards_in_a_database_and_in_all() {
+fn shard_count_is_limited_per_database_and_per_cluster() {
     let database_of = |shards| database(1, shards, "+");
     let document = cluster(&["a"]);
     let (max, asked) = (Configuration::SHARDS_MAX, 257);
@@ -73,7 +73,7 @@ fn there_are_so_many_shards_in_a_database_and_in_all() {
 }
 
 #[test]
-fn all_shards_that_there_may_be_fit_on_fifteen_servers() {
+fn maximum_shard_count_fits_on_fifteen_servers() {
     let mut document = servers(15);
     for number in 0..16 {
         document = after(&document, &database(number, 256, "+"));
@@ -85,8 +85,8 @@ fn all_shards_that_there_may_be_fit_on_fifteen_servers() {
 }
 
 #[test]
-fn the_largest_document_fits_a_packet_whatever_else_then_happens_to_it() {
-    // Every shard names servers that are still to come, with the longest names.
+fn largest_config_fits_in_a_packet_after_unchecked_growth() {
+    // Every shard lists servers that have not joined, with the longest names.
     let long: Vec<String> = (100..140).map(|number| format!("{number:064}")).collect();
     let listed = format!("a + {}", long.join(" "));
     let mut held = Some(servers(64));
@@ -97,10 +97,10 @@ fn the_largest_document_fits_a_packet_whatever_else_then_happens_to_it() {
             break;
         }
     }
-    let refusal = refusal.expect("there is an end");
+    let refusal = refusal.expect("the size limit is reached");
     assert!(matches!(refusal, Rejection::DocumentFull { max: Configuration::BYTES_MAX, .. }));
     assert!(refusal.to_string().contains("drop databases or shards"), "{refusal}");
-    // Up to the last byte, nearly; then all that makes it longer without being asked whether it may.
+    // Fill it almost to the limit, then apply every change that grows it without a size check.
     let mut number = 1000;
     while apply(&mut held, &database(number, 2, "a +")).is_ok() {
         number += 1;
@@ -125,7 +125,7 @@ fn the_largest_document_fits_a_packet_whatever_else_then_happens_to_it() {
     let gone = (document.version, longest);
     document.departed.extend((0..256).map(|n| (node(u128::MAX - n), gone)));
     let longer = document.encoded_bytes() - full;
-    println!("the largest document: {full} bytes, and {longer} more");
+    println!("largest configuration: {full} bytes, plus {longer} unchecked");
     let data = postcard::to_allocvec(&Some(&document)).unwrap().into();
     let members: Vec<u128> = document.servers.keys().map(|id| id.0).collect();
     let mut membership = Membership::founder(node(1), document.version);
@@ -140,7 +140,7 @@ fn the_largest_document_fits_a_packet_whatever_else_then_happens_to_it() {
 }
 
 #[test]
-fn a_document_that_is_full_may_still_shrink() {
+fn full_config_can_still_shrink() {
     let long: Vec<String> = (100..160).map(|number| format!("{number:064}")).collect();
     let listed = format!("a {}", long.join(" "));
     let mut held = Some(cluster(&["a", "b"]));

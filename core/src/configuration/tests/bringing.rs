@@ -1,4 +1,4 @@
-//! Names that are reserved, and what is made of them.
+//! Import reservations and the databases created from them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use super::{
 use crate::configuration::Defaults;
 use crate::ids::{ClusterId, DatabaseId, LogId, NodeId};
 
-/// The cluster that brings, the id of its one server there, and the one that it gets here.
+/// The source cluster, and the importer's ids before and after it joins.
 const OTHER: ClusterId = ClusterId(77);
 const HOLDER: NodeId = NodeId(770);
 const COMES: NodeId = NodeId(900);
@@ -53,7 +53,7 @@ fn named(name: &str, id: u128) -> ConfigCommand {
 
 fn arrives(name: &str) -> ConfigCommand {
     let ConfigCommand::Join { node, name, addresses, start, .. } = join(COMES.0, name) else {
-        unreachable!("a join")
+        unreachable!("the command is a join")
     };
     ConfigCommand::Join {
         node,
@@ -72,14 +72,14 @@ fn unchanged(document: &Configuration, command: &ConfigCommand) {
 }
 
 #[test]
-fn a_reserved_name_is_nobody_elses() {
+fn reserved_name_cannot_be_used() {
     let document = after(&cluster(&["a", "b"]), &reserve_names((1, 1), &["shop", "stock"]));
     assert_eq!(
         refused(&document, &named("SHOP", 5)),
         Rejection::NameReserved { name: "SHOP".into(), server: "guest".into(), cluster: OTHER }
     );
     after(&document, &named("demo", 5));
-    // Nor another cluster's that brings one of that name.
+    // Another cluster cannot reserve the name either.
     let third = ConfigCommand::Reserve {
         cluster: ClusterId(78),
         bringing: Box::new(Bringing {
@@ -93,7 +93,7 @@ fn a_reserved_name_is_nobody_elses() {
 }
 
 #[test]
-fn databases_of_the_same_names_are_all_named_and_nothing_is_reserved() {
+fn name_conflict_lists_all_names_and_reserves_nothing() {
     let document = after(&cluster(&["a"]), &named("shop", 5));
     let document = after(&document, &named("stock", 6));
     let names = vec!["Shop".to_owned(), "stock".to_owned()];
@@ -102,20 +102,20 @@ fn databases_of_the_same_names_are_all_named_and_nothing_is_reserved() {
 }
 
 #[test]
-fn of_one_clusters_questions_only_the_latest_counts() {
+fn only_the_latest_reservation_request_counts() {
     let document = after(&cluster(&["a"]), &reserve_names((2, 4), &["shop"]));
     assert_eq!(refused(&document, &reserve_names((2, 3), &["old"])), Rejection::OldAttempt);
     assert_eq!(refused(&document, &reserve_names((1, 9), &["old"])), Rejection::OldAttempt);
     assert_eq!(refused(&document, &release((2, 3))), Rejection::OldAttempt);
     unchanged(&document, &reserve_names((2, 4), &["shop"]));
-    // A later one stands in for all of the one before it.
+    // A newer request replaces the whole reservation.
     let document = after(&document, &reserve_names((3, 1), &["stock"]));
     assert!(document.reserved("shop").is_none() && document.reserved("stock").is_some());
     after(&document, &named("shop", 5));
 }
 
 #[test]
-fn a_later_question_that_is_refused_leaves_the_one_before_it() {
+fn rejected_request_keeps_the_previous_reservation() {
     let document = after(&cluster(&["a"]), &named("mine", 5));
     let document = after(&document, &reserve_names((1, 1), &["shop"]));
     refused(&document, &reserve_names((1, 2), &["shop", "mine"]));
@@ -123,7 +123,7 @@ fn a_later_question_that_is_refused_leaves_the_one_before_it() {
 }
 
 #[test]
-fn what_is_released_is_free_and_binds_no_longer() {
+fn release_frees_the_names_and_allows_dissolving() {
     let document = after(&cluster(&["a"]), &reserve_names((1, 1), &["shop"]));
     assert_eq!(document.absorbed.get(&OTHER), Some(&Absorption::Offered));
     let into = ClusterId(99);
@@ -137,7 +137,7 @@ fn what_is_released_is_free_and_binds_no_longer() {
 }
 
 #[test]
-fn nobody_brings_anything_to_itself_or_after_it_has_ended() {
+fn cluster_cannot_import_into_itself_or_after_being_absorbed() {
     let document = cluster(&["a"]);
     let own = ConfigCommand::Reserve {
         cluster: document.cluster,
@@ -150,7 +150,7 @@ fn nobody_brings_anything_to_itself_or_after_it_has_ended() {
 }
 
 #[test]
-fn whoever_arrives_makes_all_of_its_databases_and_is_alone_in_them() {
+fn join_creates_all_databases_with_the_importer_as_sole_voter() {
     let document = cluster(&["a", "b"]);
     let document = after(&document, &reserve_names((1, 1), &["shop", "stock"]));
     let document = after(&document, &arrives("guest"));
@@ -159,31 +159,32 @@ fn whoever_arrives_makes_all_of_its_databases_and_is_alone_in_them() {
     for (name, id) in [("shop", 1_u128), ("stock", 2)] {
         assert_eq!(document.databases[name].id, DatabaseId(id << 64), "a new id");
         let shard = document.shard(name, MAIN).unwrap().shard;
-        let founding = shard.founding.as_ref().expect("it has yet to begin");
+        let founding = shard.founding.as_ref().expect("the log is not initialized yet");
         assert_eq!(founding.unborn, BTreeSet::from([COMES]));
         assert_eq!(founding.first.incoming.voters, BTreeSet::from([COMES]));
-        let origin = founding.origin.expect("it begins with what is brought");
+        let origin = founding.origin.expect("the log starts from the imported copy");
         assert_eq!((origin.cluster, origin.node, origin.log), (OTHER, HOLDER, LogId(1)));
         assert_eq!(shard.copies.len(), 3);
         assert!(shard.copies.values().all(|status| *status == CopyStatus::NotAvailable));
     }
-    // It has come; nothing is made a second time.
+    // A repeated join creates nothing.
     unchanged(&document, &arrives("guest"));
 }
 
 #[test]
-fn somebody_else_of_that_cluster_brings_nothing() {
+fn other_server_of_the_source_cluster_imports_nothing() {
     let document = after(&cluster(&["a"]), &reserve_names((1, 1), &["shop"]));
     let ConfigCommand::Join { node, name, addresses, start, dissolved_from, .. } = arrives("other")
     else {
-        unreachable!("a join")
+        unreachable!("the command is a join")
     };
     let brings = Some(NodeId(771));
     let other = ConfigCommand::Join { node, name, addresses, start, dissolved_from, brings };
     let document = after(&document, &other);
     assert!(document.databases.is_empty());
-    assert!(document.reserved("shop").is_some(), "the holder is still awaited");
-    // Its cluster counts as taken in by now, but what it left is promised to this one alone.
+    assert!(document.reserved("shop").is_some(), "the reservation waits for the importer");
+    // The source now counts as absorbed, but its reservation still keeps this cluster from
+    // dissolving.
     assert_eq!(document.absorbed.get(&OTHER), Some(&Absorption::Done));
     let end = ConfigCommand::Dissolve { into: ClusterId(5), addresses: Vec::new() };
     assert_eq!(refused(&document, &end), Rejection::Absorbing);
@@ -191,13 +192,13 @@ fn somebody_else_of_that_cluster_brings_nothing() {
 }
 
 #[test]
-fn whoever_brings_to_a_cluster_that_waits_for_nothing_is_refused() {
+fn importer_without_a_reservation_is_rejected() {
     let not = Rejection::NotReserved { cluster: OTHER };
     assert_eq!(refused(&cluster(&["a"]), &arrives("guest")), not);
 }
 
 #[test]
-fn a_name_that_an_operator_gave_up_is_not_made() {
+fn dropped_reserved_name_is_not_imported() {
     let document = after(&cluster(&["a"]), &reserve_names((1, 1), &["shop", "stock"]));
     let document = after(&document, &ConfigCommand::DropDatabase { name: "Shop".into() });
     let document = after(&document, &named("shop", 5));
@@ -207,13 +208,13 @@ fn a_name_that_an_operator_gave_up_is_not_made() {
 }
 
 #[test]
-fn the_holder_has_a_place_under_the_name_that_it_gets() {
+fn placement_follows_the_importers_new_name() {
     let mut what = bringing((1, 1), &["shop"]);
     let rules = &mut what.databases[0].rules;
     rules.settings.places = places("guest");
     rules.settings.owner = Some("guest".into());
     let document = after(&cluster(&["a", "b"]), &reserve(&what));
-    // It was started under another name since.
+    // The importer was restarted under another name.
     let document = after(&document, &arrives("visitor"));
     let shard = document.shard("shop", MAIN).unwrap();
     assert_eq!(shard.shard.owner.as_deref(), Some("visitor"));
@@ -222,8 +223,9 @@ fn the_holder_has_a_place_under_the_name_that_it_gets() {
 }
 
 #[test]
-fn a_holder_whose_name_is_taken_keeps_its_cluster() {
-    // Whether that server is there or away: the holder could not join, or would take its place.
+fn reservation_is_rejected_if_the_server_name_is_taken() {
+    // If that server is online the importer could not join; if it is away the importer would
+    // replace it.
     let document = cluster(&["a", "guest"]);
     let name = || "guest".to_owned();
     let taken = Rejection::DuplicateName { name: name(), holder: super::addresses(2).node };
@@ -233,7 +235,7 @@ fn a_holder_whose_name_is_taken_keeps_its_cluster() {
 }
 
 #[test]
-fn two_holders_of_one_name_are_not_both_waited_for() {
+fn two_importers_cannot_reserve_the_same_server_name() {
     let document = after(&cluster(&["a"]), &reserve_names((1, 1), &["shop"]));
     let kept = Rejection::ServerNameReserved { name: "guest".into(), cluster: OTHER };
     let third = ConfigCommand::Reserve {
@@ -246,14 +248,17 @@ fn two_holders_of_one_name_are_not_both_waited_for() {
 }
 
 #[test]
-fn a_holder_whose_disk_was_lost_joins_with_nothing() {
+fn wiped_importer_joins_without_databases() {
     let document = after(&cluster(&["a"]), &reserve_names((1, 1), &["shop"]));
     let document = after(&document, &join(5, "guest"));
-    assert!(document.reserved("shop").is_some(), "until an operator gives it up");
+    assert!(
+        document.reserved("shop").is_some(),
+        "the reservation stays until an operator drops it"
+    );
 }
 
 #[test]
-fn a_holder_that_was_a_replica_can_decide_in_what_it_brings() {
+fn importer_becomes_a_master_of_its_databases() {
     let mut what = bringing((1, 1), &["shop"]);
     what.databases[0].rules.settings.roles.insert("guest".into(), Role::Replica);
     what.databases[0].rules.settings.places = vec![PlaceRule::NewNode];
@@ -264,10 +269,10 @@ fn a_holder_that_was_a_replica_can_decide_in_what_it_brings() {
     assert!(shard.masters().any(|(id, _)| id == COMES), "{:?}", shard.shard.copies);
 }
 
-/// Seed 8052250: the cluster of the holder has ended by then, and roles of others have changed since the
-/// names were reserved.
+/// Regression for seed 8052250: roles changed after the reservation, when the source had already
+/// dissolved.
 #[test]
-fn whoever_comes_is_not_refused_for_roles_that_are_others_by_now() {
+fn role_changes_after_the_reservation_do_not_block_the_import() {
     let count = |most| {
         let mut what = bringing((1, 1), &["shop"]);
         let settings = &mut what.databases[0].rules.settings;
@@ -285,11 +290,11 @@ fn whoever_comes_is_not_refused_for_roles_that_are_others_by_now() {
     let document = after(&document, &arrives("guest"));
     let shard = document.shard("shop", MAIN).unwrap();
     assert_eq!(shard.masters().map(|(id, _)| id).collect::<Vec<_>>(), [COMES]);
-    assert_eq!(shard.write_quorum(), QuorumRule::Count(2), "as its operators have asked for");
+    assert_eq!(shard.write_quorum(), QuorumRule::Count(2), "the configured quorum is kept");
     assert_eq!(shard.shard.owner.as_deref(), Some("b"));
 }
 
-/// A cluster of one server with a database.
+/// A single-server cluster with one database.
 fn alone() -> Configuration {
     after(&founded(1, Defaults::default()), &create(&rules(&[("s1", "n1 +")])))
 }
@@ -299,17 +304,17 @@ fn ends_with(databases: Vec<Brought>) -> ConfigCommand {
 }
 
 #[test]
-fn a_cluster_ends_only_with_exactly_what_was_agreed_on() {
+fn dissolution_requires_exactly_the_reserved_databases() {
     let document = alone();
     let agreed = document.to_bring();
     assert_eq!(agreed[0].logs.len(), 2, "both shards");
     let plain = ConfigCommand::Dissolve { into: OTHER, addresses: Vec::new() };
     assert_eq!(refused(&document, &plain), Rejection::HoldsDatabases);
 
-    // The ids that they are to get are the other one's affair.
+    // The new ids are ignored in the comparison.
     let mut there = agreed.clone();
     there[0].id = DatabaseId(12345);
-    let ended = after(&document, &ends_with(there)).dissolved_into.expect("it ends");
+    let ended = after(&document, &ends_with(there)).dissolved_into.expect("the cluster dissolves");
     assert!(ended.into == OTHER && ended.brings);
 
     let more = after(&document, &named("more", 5));
@@ -321,19 +326,19 @@ fn a_cluster_ends_only_with_exactly_what_was_agreed_on() {
 }
 
 #[test]
-fn a_cluster_of_two_brings_nothing() {
+fn cluster_of_two_servers_cannot_import() {
     let document = after(&alone(), &join(2, "n2"));
     let all = document.to_bring();
     assert_eq!(refused(&document, &ends_with(all)), Rejection::NotAlone);
 }
 
 #[test]
-fn one_that_does_not_hold_every_shard_brings_nothing() {
+fn server_without_every_shard_cannot_import() {
     let document = after(&founded(1, Defaults::default()), &join(2, "n2"));
     let document = after(&document, &create(&rules(&[("s1", "n2")])));
     assert_eq!(placed(&document, "s1"), "n2");
     let document = after(&document, &super::away(2));
-    // Its last copy is not removed, so a recovery leaves a cluster of one without that shard.
+    // The last copy cannot be removed, so use a recovery to get a single server without that shard.
     let recovered = ConfigCommand::Recover { cluster: ClusterId(3), survivor: node(1) };
     let document = after(&document, &recovered);
     assert_eq!(document.servers.len(), 1);
@@ -343,14 +348,14 @@ fn one_that_does_not_hold_every_shard_brings_nothing() {
 }
 
 #[test]
-fn one_that_takes_in_others_does_not_end() {
+fn cluster_with_an_open_offer_cannot_dissolve() {
     let document = after(&alone(), &ConfigCommand::Absorb { cluster: ClusterId(5) });
     let all = document.to_bring();
     assert_eq!(refused(&document, &ends_with(all)), Rejection::Absorbing);
 }
 
 #[test]
-fn what_is_reserved_counts_for_the_bounds() {
+fn reserved_shards_count_toward_the_limits() {
     let mut what = bringing((1, 1), &["shop"]);
     let shards = Configuration::LOGS_MAX;
     what.databases[0].logs = (1..=shards as u64).map(|n| (format!("s{n}"), LogId(n))).collect();
@@ -362,7 +367,7 @@ fn what_is_reserved_counts_for_the_bounds() {
     assert!(matches!(why, Rejection::TooManyLogs { .. }), "{why}");
 }
 
-/// A cluster of so many servers, one of them away: it counts like the others.
+/// A cluster of `count` servers. One is away, which still counts toward the limit.
 fn of_servers(count: usize) -> Configuration {
     after(&founded(count as u128, Defaults::default()), &away(2))
 }
@@ -370,13 +375,13 @@ fn of_servers(count: usize) -> Configuration {
 const FULL: Rejection = Rejection::Full { max: Configuration::SERVERS_MAX };
 
 #[test]
-fn a_full_cluster_keeps_no_names() {
+fn full_cluster_rejects_reservations() {
     let asked = reserve_names((1, 1), &["shop"]);
     assert_eq!(refused(&of_servers(Configuration::SERVERS_MAX), &asked), FULL);
 }
 
 #[test]
-fn the_last_place_is_kept_for_whoever_is_to_come() {
+fn last_server_slot_is_kept_for_the_importer() {
     let last = of_servers(Configuration::SERVERS_MAX - 1);
     let document = after(&last, &reserve_names((1, 1), &["shop"]));
     assert_eq!(refused(&document, &join(800, "late")), FULL);
@@ -389,7 +394,8 @@ fn the_last_place_is_kept_for_whoever_is_to_come() {
         }),
     };
     assert_eq!(refused(&document, &third), FULL);
-    // Its own later question has the place, and whoever stands in for one that is away needs none.
+    // A newer request from the source reuses the slot, and replacing a server that is away needs
+    // none.
     let document = after(&document, &reserve_names((1, 2), &["shop", "stock"]));
     after(&document, &join(800, "n2"));
     let arrived = after(&document, &arrives("guest"));
@@ -400,7 +406,7 @@ fn the_last_place_is_kept_for_whoever_is_to_come() {
     after(&given_up, &join(800, "late"));
 }
 
-/// So many databases with as many shards as there may be, each on every server.
+/// A reservation for databases with the maximum number of shards, each placed on every server.
 fn large(databases: u128) -> Bringing {
     let shard = |n: usize| if n == 0 { MAIN.to_owned() } else { format!("s{n}") };
     let names: Vec<String> = (0..Configuration::SHARDS_MAX).map(shard).collect();
@@ -414,13 +420,13 @@ fn large(databases: u128) -> Bringing {
 }
 
 #[test]
-fn what_would_not_fit_when_it_comes_is_not_waited_for() {
+fn import_that_would_exceed_the_size_limit_is_rejected() {
     let why = refused(&servers(60), &reserve(&large(12)));
     assert!(matches!(why, Rejection::DocumentFull { .. }), "{why}");
 }
 
 #[test]
-fn the_room_that_whoever_comes_needs_is_left_to_it() {
+fn config_space_is_kept_for_a_reserved_import() {
     let awaited = large(9);
     let document = after(&servers(60), &reserve(&awaited));
     let create = |name: &str, rules: &DatabaseRules| {

@@ -1,4 +1,4 @@
-//! Hot changes of a database, and what they would move.
+//! Reconfiguring a running database, and previews of the changes.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use super::{
 use crate::ids::DatabaseId;
 
 #[test]
-fn settings_change_while_the_shards_stay_what_they_are() {
+fn changing_settings_leaves_shards_unchanged() {
     let document = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "b +")])));
     let mut given = rules(&[("notes", "b +")]);
     given.settings.write_quorum = QuorumRule::All;
@@ -30,7 +30,7 @@ fn settings_change_while_the_shards_stay_what_they_are() {
 }
 
 #[test]
-fn a_shard_that_moves_is_shown_before_it_does() {
+fn preview_shows_a_shard_move() {
     let document = after(&cluster(&["a", "b", "c"]), &create(&rules(&[("notes", "a b")])));
     let command = configure(&rules(&[("notes", "c b x")]));
     let moves = preview(&document, &command).unwrap();
@@ -41,16 +41,19 @@ fn a_shard_that_moves_is_shown_before_it_does() {
     assert_eq!(moves.presence, Presence::Kept);
     assert_eq!(moves.owner_before.as_deref(), Some("a"));
     assert_eq!(moves.owner_after.as_deref(), Some("b"), "c is not online yet");
-    assert_eq!(moves.to_string(), "demo/notes: on c; no longer on a; awaits x; owner b, before a");
+    assert_eq!(
+        moves.to_string(),
+        "demo/notes: on c; no longer on a; waiting for x; owner b (was a)"
+    );
     let changed = after(&document, &command);
     let notes = shard(&changed, "notes").shard;
     assert_eq!(notes.copies[&node(3)], CopyStatus::NotAvailable);
-    assert_eq!(notes.copies[&node(2)], CopyStatus::Online, "what stays, stays as it is");
+    assert_eq!(notes.copies[&node(2)], CopyStatus::Online, "a copy that stays keeps its status");
     assert_eq!(notes.log, shard(&document, "notes").shard.log);
 }
 
 #[test]
-fn a_copy_that_comes_back_to_its_place_must_come_online_anew() {
+fn copy_placed_again_must_come_online_again() {
     let document = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "a b")])));
     let without = after(&document, &configure(&rules(&[("notes", "a")])));
     let with = after(&without, &configure(&rules(&[("notes", "a b")])));
@@ -65,19 +68,23 @@ fn a_copy_that_comes_back_to_its_place_must_come_online_anew() {
 }
 
 #[test]
-fn the_mark_stands_for_all_who_are_in_and_keeps_their_order() {
+fn new_node_marker_expands_to_all_servers_in_stable_order() {
     let document = after(&cluster(&["a", "b", "c"]), &create(&rules(&[("notes", "+")])));
     let document = after(&document, &configure(&rules(&[("notes", "c +")])));
     assert_eq!(placed(&document, "notes"), "c a b +");
     let document = after(&document, &join(4, "d"));
     let document = after(&document, &configure(&rules(&[("notes", "+")])));
-    assert_eq!(placed(&document, "notes"), "a b d c +", "those that were joined first");
+    assert_eq!(
+        placed(&document, "notes"),
+        "a b d c +",
+        "servers already added by the marker come first"
+    );
     let document = after(&document, &configure(&rules(&[("notes", "b")])));
     assert_eq!(placed(&document, "notes"), "b");
 }
 
 #[test]
-fn rules_add_shards_and_what_they_do_not_name_follows_the_star() {
+fn rules_add_shards_and_unnamed_shards_follow_the_wildcard() {
     let document = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "a")])));
     let mut given = rules(&[("mail", "b")]);
     given.settings.places = places("b a");
@@ -93,7 +100,7 @@ fn rules_add_shards_and_what_they_do_not_name_follows_the_star() {
 }
 
 #[test]
-fn a_bad_configuration_changes_nothing_and_names_the_shard() {
+fn invalid_rules_change_nothing_and_name_the_shard() {
     let document = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "a b")])));
     let (database, shard) = ("demo".to_owned(), "notes".to_owned());
     let servers = vec!["x".to_owned()];
@@ -118,17 +125,17 @@ fn a_bad_configuration_changes_nothing_and_names_the_shard() {
 }
 
 #[test]
-fn dropping_and_owning_are_shown_too() {
+fn preview_shows_drops_and_owner_changes() {
     let document = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "a b")])));
     let owned = preview(&document, &set_owner("notes", Some("b"))).unwrap();
-    assert_eq!(owned[0].to_string(), "demo/notes: owner b, before a");
+    assert_eq!(owned[0].to_string(), "demo/notes: owner b (was a)");
     let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
     let moves = preview(&document, &drop).unwrap();
     assert!(
         moves.iter().all(|moves| moves.presence == Presence::Dropped && !moves.loses.is_empty())
     );
     assert_eq!(moves.len(), 2);
-    // Made anew under the same name: the old data goes, and new logs are founded.
+    // Recreated under the same name: the old shards are dropped and new ones are added.
     let again = after(&after(&document, &drop), &create(&rules(&[("notes", "a b")])));
     let presence: Vec<Presence> =
         what_moves(&document, &again).iter().map(|moves| moves.presence).collect();
@@ -144,11 +151,11 @@ fn dropping(given: &DatabaseRules, shards: &[&str]) -> ConfigCommand {
 }
 
 #[test]
-fn a_shard_goes_only_when_it_is_named_and_then_the_preview_says_so() {
+fn shard_is_dropped_only_when_listed_explicitly() {
     let document =
         after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "a b"), ("mail", "b")])));
     let left_out = after(&document, &configure(&rules(&[("mail", "b")])));
-    assert!(left_out.shard("demo", "notes").is_some(), "leaving it out drops nothing");
+    assert!(left_out.shard("demo", "notes").is_some(), "omitting a shard does not drop it");
     let command = dropping(&rules(&[("mail", "b")]), &["notes"]);
     let moves = preview(&document, &command).unwrap();
     assert_eq!(moves.len(), 1);
@@ -168,7 +175,7 @@ fn a_shard_goes_only_when_it_is_named_and_then_the_preview_says_so() {
 }
 
 #[test]
-fn all_that_is_wrong_is_told_at_once_and_each_thing_names_its_shard() {
+fn problems_reports_every_invalid_shard() {
     let document = after(&cluster(&["a", "b"]), &create(&rules(&[])));
     let mut given = rules(&[("mail", "x"), ("notes", ""), ("fine", "a b"), ("own", "a")]);
     given.shards.get_mut("own").unwrap().owner = Some("b".to_owned());
@@ -186,7 +193,7 @@ fn all_that_is_wrong_is_told_at_once_and_each_thing_names_its_shard() {
 }
 
 #[test]
-fn a_database_says_of_itself_what_would_make_it() {
+fn rules_derived_from_a_database_reproduce_it() {
     let mut given = rules(&[("notes", "b +"), ("mail", "a")]);
     given.shards.get_mut("mail").unwrap().write_quorum = Some(QuorumRule::All);
     given.settings.execution_mode = ExecutionMode::Synchronous;
@@ -203,9 +210,9 @@ fn a_database_says_of_itself_what_would_make_it() {
     assert_eq!(BTreeSet::from_iter(told.shards.into_keys()).len(), 3);
 }
 
-/// Its answer may be lost, and another shard may bear the name by the time it is sent again.
+/// The response may be lost, and a retry could drop a newer shard of the same name.
 #[test]
-fn what_drops_a_shard_is_sent_once() {
+fn configure_that_drops_a_shard_is_not_retried() {
     let rules = DatabaseRules::default();
     assert!(!dropping(&rules, &[]).is_once() && dropping(&rules, &["mail"]).is_once());
 }

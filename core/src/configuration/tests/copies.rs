@@ -1,4 +1,4 @@
-//! How far a copy is, and who says so.
+//! Copy status transitions and who may make them.
 
 use super::super::{
     Applied, ConfigCommand, Configuration, CopyStatus, DatabaseRules, OperatorChange, Rejection,
@@ -26,7 +26,7 @@ fn offline(document: &Configuration, number: u128, offline: bool) -> ConfigComma
 }
 
 #[test]
-fn the_legal_changes_of_a_copy_are_these_and_no_others() {
+fn only_listed_status_transitions_are_allowed() {
     let legal: Vec<(CopyStatus, CopyStatus)> = ALL
         .into_iter()
         .flat_map(|from| ALL.into_iter().map(move |to| (from, to)))
@@ -47,7 +47,7 @@ fn the_legal_changes_of_a_copy_are_these_and_no_others() {
 }
 
 #[test]
-fn the_leader_brings_a_copy_online_and_every_other_change_is_refused_by_name() {
+fn leader_brings_a_copy_online_and_invalid_transitions_are_rejected() {
     let document = after(&demo(), &join(4, "d"));
     assert_eq!(status(&document, 4), NotAvailable);
     let refused = refused(&document, &set_copy(&document, "main", 4, Backup));
@@ -73,7 +73,7 @@ fn the_leader_brings_a_copy_online_and_every_other_change_is_refused_by_name() {
 }
 
 #[test]
-fn a_grant_that_its_servers_leaving_has_overtaken_is_void() {
+fn online_request_from_before_the_server_went_away_is_rejected() {
     let document = after(&demo(), &join(4, "d"));
     let grant = set_copy(&document, "main", 4, Online);
     let returned =
@@ -82,19 +82,23 @@ fn a_grant_that_its_servers_leaving_has_overtaken_is_void() {
     assert_eq!(status(&returned, 4), NotAvailable);
     let refused = refused(&returned, &grant);
     assert!(matches!(refused, Rejection::Overtaken { .. }), "{refused}");
-    assert_eq!(status(&caught_up(&returned, "main"), 4), Online, "judged anew");
+    assert_eq!(status(&caught_up(&returned, "main"), 4), Online, "a new request succeeds");
 }
 
 #[test]
-fn a_copy_of_a_server_that_is_away_does_not_come_online() {
+fn copy_on_an_away_server_cannot_come_online() {
     let document = after(&demo(), &away(2));
     let expected = Rejection::ServerAway { server: "b".to_owned() };
     assert_eq!(refused(&document, &set_copy(&document, "main", 2, Online)), expected);
-    assert_eq!(status(&after(&document, &back(2)), 2), NotAvailable, "the leader says when");
+    assert_eq!(
+        status(&after(&document, &back(2)), 2),
+        NotAvailable,
+        "only the leader brings a copy online"
+    );
 }
 
 #[test]
-fn offline_is_an_operators_and_outlives_its_servers_leaving() {
+fn only_an_operator_changes_offline_and_it_survives_restarts() {
     let document = after(&demo(), &offline(&demo(), 2, true));
     assert_eq!(status(&document, 2), Offline);
     for to in [NotAvailable, Synchronizing, Online, Backup] {
@@ -113,14 +117,14 @@ fn offline_is_an_operators_and_outlives_its_servers_leaving() {
 }
 
 #[test]
-fn a_shard_rests_on_the_last_copy_of_a_master_that_is_online() {
+fn last_online_master_copy_is_detected() {
     let rests_on =
         |document: &Configuration, number| shard(document, "main").rests_on(node(number));
     let mut document = caught_up(&demo(), "main");
     for number in [1, 2] {
         assert!(!rests_on(&document, number), "others are online");
         document = after(&document, &offline(&document, number, true));
-        assert!(!rests_on(&document, number), "it is out of use itself");
+        assert!(!rests_on(&document, number), "the copy itself is offline");
     }
     assert!(rests_on(&document, 3));
     let replica = after(&caught_up(&demo(), "main"), &role(3, Role::Replica));
@@ -129,7 +133,7 @@ fn a_shard_rests_on_the_last_copy_of_a_master_that_is_online() {
 }
 
 #[test]
-fn an_operator_is_not_let_take_out_the_only_content() {
+fn operator_cannot_remove_the_only_copy_with_data() {
     let remove = |number| {
         let change = OperatorChange::Remove;
         ConfigCommand::Operator { node: node(number), name: None, change }
@@ -139,21 +143,21 @@ fn an_operator_is_not_let_take_out_the_only_content() {
     };
     let document = caught_up(&demo(), "main");
     let document = after(&document, &offline(&document, 1, true));
-    assert!(!spares(&document, &remove(1)), "two others have it");
-    // The files of both break.
+    assert!(!spares(&document, &remove(1)), "two other servers have a copy");
+    // Both other copies fail.
     let document = after(&document, &set_copy(&document, "main", 2, NotAvailable));
     assert!(spares(&document, &offline(&document, 3, true)));
     let document = after(&document, &set_copy(&document, "main", 3, NotAvailable));
     assert!(spares(&document, &remove(1)));
     assert!(!spares(&document, &remove(2)));
     assert!(!spares(&document, &offline(&document, 1, false)));
-    // One that is about to stop, or has just come back, is not called whole.
+    // A copy whose server is stopping or has just returned is not recorded as complete.
     let taken_back = after(&document, &offline(&document, 1, false));
     assert!(spares(&after(&taken_back, &away(1)), &remove(1)));
 }
 
 #[test]
-fn a_copy_without_a_place_and_a_log_without_a_shard_are_refused() {
+fn unknown_copy_and_unknown_log_are_rejected() {
     let document = after(&demo(), &join(4, "d"));
     let stranger = ConfigCommand::SetCopy {
         log: shard(&document, "main").shard.log,

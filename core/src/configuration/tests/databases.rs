@@ -1,3 +1,5 @@
+//! Creating, changing and dropping databases and shards.
+
 use std::collections::BTreeSet;
 
 use super::super::{
@@ -15,7 +17,7 @@ fn names() -> (String, String) {
 }
 
 #[test]
-fn a_database_without_rules_has_one_shard_on_every_server_all_online() {
+fn default_database_has_one_online_shard_on_every_server() {
     let document = after(&cluster(&["a", "b", "c"]), &create(&DatabaseRules::default()));
     let database = &document.databases["demo"];
     assert_eq!(database.shards.keys().collect::<Vec<_>>(), ["main"]);
@@ -29,7 +31,7 @@ fn a_database_without_rules_has_one_shard_on_every_server_all_online() {
 }
 
 #[test]
-fn the_star_governs_main_and_every_shard_that_does_not_say_otherwise() {
+fn wildcard_rules_apply_to_shards_without_their_own() {
     let mut given = rules(&[("notes", "c b"), ("internal", "z"), ("index", "z"), ("*", "z")]);
     given.settings.places = places("b +");
     given.settings.owner = Some("a".to_owned());
@@ -40,28 +42,32 @@ fn the_star_governs_main_and_every_shard_that_does_not_say_otherwise() {
     );
     let document = after(&cluster(&["a", "b", "c"]), &create(&given));
     let all: Vec<&str> = document.shards().map(|shard| shard.name).collect();
-    assert_eq!(all, ["mail", "main", "notes"], "internal and index hold nothing");
+    assert_eq!(all, ["mail", "main", "notes"], "internal and index are not shards");
     assert_eq!(placed(&document, "main"), "b a c +");
     assert_eq!(shard(&document, "main").preferred_owner(), Some(node(1)));
     assert_eq!(placed(&document, "notes"), "c b");
-    assert_eq!(shard(&document, "notes").shard.owner, None, "its own servers, its own owner");
+    assert_eq!(
+        shard(&document, "notes").shard.owner,
+        None,
+        "a shard with its own servers does not inherit the owner"
+    );
     assert_eq!(shard(&document, "mail").write_quorum(), QuorumRule::Count(2));
     assert_eq!(shard(&document, "notes").write_quorum(), QuorumRule::All);
 }
 
 #[test]
-fn a_database_made_anew_has_another_id_and_logs_that_were_never_used() {
+fn recreated_database_gets_a_new_id_and_new_logs() {
     let given = rules(&[("notes", "+")]);
     let first = after(&cluster(&["a", "b"]), &create(&given));
     let dropped = after(&first, &ConfigCommand::DropDatabase { name: "demo".to_owned() });
-    assert_eq!(dropped.last_log, first.last_log, "remembered though nothing has it");
+    assert_eq!(dropped.last_log, first.last_log, "log ids stay used after a drop");
     let rules = Box::new(given);
     let id = DatabaseId(2);
     let again = ConfigCommand::CreateDatabase { name: "demo".to_owned(), id, rules };
     let second = after(&dropped, &again);
     assert!(logs(&second).iter().all(|log| !logs(&first).contains(log)));
     assert_eq!(second.databases["demo"].id, DatabaseId(2));
-    // What was meant for the first does not hit the second.
+    // Commands for the first database do not affect the second.
     let other = Rejection::OtherDatabase { name: "demo".to_owned() };
     assert_eq!(refused(&second, &set_owner("notes", Some("a"))), other);
     assert_eq!(refused(&second, &drop_shard("notes")), other);
@@ -70,7 +76,7 @@ fn a_database_made_anew_has_another_id_and_logs_that_were_never_used() {
 }
 
 #[test]
-fn a_dropped_shard_made_anew_has_another_log() {
+fn recreated_shard_gets_a_new_log() {
     let document = after(&cluster(&["a"]), &create(&rules(&[("notes", "+")])));
     let log = shard(&document, "notes").shard.log;
     let document = after(&document, &drop_shard("notes"));
@@ -79,7 +85,7 @@ fn a_dropped_shard_made_anew_has_another_log() {
 }
 
 #[test]
-fn names_of_databases_and_shards_are_told_apart_without_regard_to_case() {
+fn database_and_shard_names_are_case_insensitive() {
     let document = after(&cluster(&["a"]), &create(&rules(&[("notes", "+")])));
     let again = ConfigCommand::create_database("DEMO", DatabaseId(9));
     assert_eq!(refused(&document, &again), Rejection::DatabaseExists { name: "demo".to_owned() });
@@ -92,7 +98,7 @@ fn names_of_databases_and_shards_are_told_apart_without_regard_to_case() {
 }
 
 #[test]
-fn names_that_cannot_be_directories_are_refused_by_name() {
+fn names_that_are_invalid_as_directories_are_rejected() {
     let document = cluster(&["a"]);
     for name in ["", "a/b", "a.b", "..", &"x".repeat(65)] {
         let command = ConfigCommand::create_database(name, DEMO);
@@ -109,7 +115,7 @@ fn names_that_cannot_be_directories_are_refused_by_name() {
 }
 
 #[test]
-fn every_bad_placement_is_refused_and_names_the_shard() {
+fn invalid_placements_are_rejected_and_name_the_shard() {
     let document = after(&cluster(&["a", "b", "r"]), &role(3, Role::Replica));
     let refused_with = |own: ShardRules| {
         let mut given = DatabaseRules::default();
@@ -153,17 +159,17 @@ fn every_bad_placement_is_refused_and_names_the_shard() {
 }
 
 #[test]
-fn a_quorum_may_count_on_a_server_that_is_still_to_come() {
+fn quorum_may_count_a_server_that_has_not_joined() {
     let mut given = rules(&[("notes", "a x")]);
     given.settings.write_quorum = QuorumRule::Count(2);
     let document = after(&cluster(&["a"]), &create(&given));
     assert_eq!(placed(&document, "notes"), "a [x]");
     assert_eq!(shard(&document, "notes").awaited().collect::<Vec<_>>(), ["x"]);
-    assert_eq!(placed(&document, "main"), "a +", "the mark has place for any number");
+    assert_eq!(placed(&document, "main"), "a +", "the marker allows any quorum");
 }
 
 #[test]
-fn a_shard_whose_masters_are_all_away_is_not_founded() {
+fn shard_without_an_online_master_is_not_created() {
     let document = after(&cluster(&["a", "b"]), &away(2));
     let (database, shard) = names();
     let away = vec!["b".to_owned()];
@@ -172,21 +178,21 @@ fn a_shard_whose_masters_are_all_away_is_not_founded() {
 }
 
 #[test]
-fn a_role_of_the_database_makes_a_replica_and_never_a_master() {
+fn database_roles_can_demote_but_not_promote() {
     let mut given = rules(&[("notes", "b a r")]);
     given.settings.roles = [("b".to_owned(), Role::Replica), ("r".to_owned(), Role::Master)].into();
     let document = after(&cluster(&["a", "b", "r"]), &role(3, Role::Replica));
     let document = after(&document, &create(&given));
     let masters: Vec<_> = shard(&document, "notes").masters().map(|(id, _)| id).collect();
     assert_eq!(masters, [node(1)]);
-    // An operator's word weighs more than the file.
+    // An operator's promotion overrides the database's roles.
     let document = after(&document, &role(2, Role::Master));
     let masters: Vec<_> = shard(&document, "notes").masters().map(|(id, _)| id).collect();
     assert_eq!(masters, [node(2), node(1)]);
 }
 
 #[test]
-fn main_cannot_be_dropped_nor_what_is_not_there() {
+fn main_and_unknown_shards_cannot_be_dropped() {
     let document = after(&cluster(&["a"]), &create(&DatabaseRules::default()));
     let database = "demo".to_owned();
     assert_eq!(refused(&document, &drop_shard("main")), Rejection::MainShard { database });
@@ -203,18 +209,18 @@ fn main_cannot_be_dropped_nor_what_is_not_there() {
 }
 
 #[test]
-fn nobody_takes_the_last_whole_copy_of_a_shard() {
+fn last_complete_copy_cannot_be_removed() {
     let document = after(&cluster(&["a", "b", "c"]), &create(&rules(&[("notes", "b c")])));
     let document = after(&document, &away(3));
     let (database, shard) = names();
     let last = Rejection::LastCopy { server: "b".to_owned(), database, shard };
     assert_eq!(refused(&document, &remove(2, RemoveReason::Operator)), last);
     assert_eq!(refused(&document, &role(2, Role::Replica)), last);
-    // The one without a whole copy may go, and then the other is the last of all.
+    // The server without a complete copy can be removed, which leaves the other as the last one.
     let without = after(&document, &remove(3, RemoveReason::Operator));
     assert_eq!(refused(&without, &remove(2, RemoveReason::Operator)), last);
-    // One that is gone is awaited, whatever it is registered as: once out it would come back with
-    // nothing. Neither of the two may go, for the other may have missed something.
+    // With both away, neither is removed automatically, even though they are dynamic: either may
+    // hold writes that the other lacks, and would return without data.
     let gone = after(&document, &away(2));
     for number in [2, 3] {
         for reason in [RemoveReason::Unreachable, RemoveReason::Left] {
@@ -233,7 +239,7 @@ fn nobody_takes_the_last_whole_copy_of_a_shard() {
 }
 
 #[test]
-fn no_master_becomes_a_replica_whose_vote_a_quorum_needs() {
+fn master_needed_by_a_fixed_quorum_cannot_be_demoted() {
     let mut given = rules(&[("notes", "a b")]);
     given.settings.write_quorum = QuorumRule::Count(2);
     let document = after(&cluster(&["a", "b", "c"]), &create(&given));
@@ -245,7 +251,7 @@ fn no_master_becomes_a_replica_whose_vote_a_quorum_needs() {
 }
 
 #[test]
-fn a_renamed_server_keeps_its_places_its_ownership_and_its_role() {
+fn renamed_server_keeps_its_placements_ownership_and_role() {
     let mut given = rules(&[("notes", "a b")]);
     given.settings.roles.insert("b".to_owned(), Role::Replica);
     given.settings.places = places("b a + x");
@@ -259,13 +265,13 @@ fn a_renamed_server_keeps_its_places_its_ownership_and_its_role() {
     assert_eq!(shard(&renamed, "notes").preferred_owner(), Some(node(1)));
     let kept = shard(&document, "notes").shard.copies.clone();
     assert_eq!(shard(&renamed, "notes").shard.copies, kept);
-    // It takes the place that its new name has, and is not in two.
+    // The server takes the entry for its new name and is not listed twice.
     let renamed = after(&document, &join(2, "x"));
     assert_eq!(placed(&renamed, "main"), "x a +");
 }
 
 #[test]
-fn a_server_that_goes_away_takes_its_copies_out_of_service_in_the_same_change() {
+fn copies_become_unavailable_when_their_server_goes_away() {
     let document = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "+")])));
     let gone = after(&document, &away(2));
     for shard in gone.shards() {
@@ -276,7 +282,7 @@ fn a_server_that_goes_away_takes_its_copies_out_of_service_in_the_same_change() 
 }
 
 #[test]
-fn what_no_change_touches_is_shared_between_versions() {
+fn unchanged_databases_are_shared_between_versions() {
     let document = after(&cluster(&["a", "b"]), &create(&DatabaseRules::default()));
     let second = after(&document, &ConfigCommand::create_database("other", DatabaseId(2)));
     let (old, new) = (&document.databases["demo"], &second.databases["demo"]);
@@ -284,12 +290,12 @@ fn what_no_change_touches_is_shared_between_versions() {
 }
 
 #[test]
-fn an_owner_is_awaited_by_name_and_may_be_taken_back() {
+fn static_owner_is_listed_by_name_and_can_be_cleared() {
     let document = after(&cluster(&["a", "b"]), &create(&DatabaseRules::default()));
     let owned = after(&document, &set_owner("main", Some("b")));
     assert_eq!(shard(&owned, "main").preferred_owner(), Some(node(2)));
     let gone = after(&owned, &remove(2, RemoveReason::Unreachable));
-    assert_eq!(placed(&gone, "main"), "a [b] +", "a dynamic server too");
+    assert_eq!(placed(&gone, "main"), "a [b] +", "a dynamic owner stays listed too");
     let mut same = Some(owned.clone());
     assert_eq!(apply(&mut same, &set_owner("main", Some("b"))), Ok(Applied::Unchanged));
     assert_eq!(shard(&after(&owned, &set_owner("main", None)), "main").shard.owner, None);
@@ -300,7 +306,7 @@ fn an_owner_is_awaited_by_name_and_may_be_taken_back() {
 }
 
 #[test]
-fn the_rules_of_the_default_file_are_the_default_rules() {
+fn default_settings_match_the_default_file() {
     let settings = Settings::default();
     assert_eq!(settings.places, [PlaceRule::NewNode]);
     assert_eq!(QuorumRule::Majority.copies(4), 3);

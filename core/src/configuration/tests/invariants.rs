@@ -1,4 +1,4 @@
-//! What holds of the document after any commands at all.
+//! Invariants of the configuration under arbitrary command sequences.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use super::{away, back, cluster, join, node, remove, role};
 use crate::ids::{ClusterId, DatabaseId, LogId, NodeId};
 use crate::raft::Quorum;
 
-/// A command by numbers; which database and log it means is looked up when it is its turn.
+/// A command with numeric references, resolved to databases and logs when it is applied.
 #[derive(Clone, Debug)]
 enum Act {
     Plain(ConfigCommand),
@@ -30,7 +30,7 @@ enum Act {
     User(u8, UserAct),
 }
 
-/// What is done to a user; tokens are told apart by number.
+/// A change to a user. Tokens are identified by number.
 #[derive(Clone, Debug)]
 enum UserAct {
     Add(UserRole, bool),
@@ -148,7 +148,7 @@ fn any_act() -> impl Strategy<Value = Act> {
         4 => (0_u8..4, any_user_act()).prop_map(|(user, act)| Act::User(user, act)),
         1 => number.prop_map(|n| {
             Act::Plain(ConfigCommand::Recover { cluster: ClusterId(n), survivor: node(n) })
-        }).prop_filter("a recovery ends everything; seldom", |act| {
+        }).prop_filter("recoveries must be rare because they reset the cluster", |act| {
             matches!(act, Act::Plain(ConfigCommand::Recover { cluster, .. }) if cluster.0 == 1)
         }),
     ]
@@ -215,7 +215,7 @@ impl OrNoLog for Option<LogId> {
     }
 }
 
-/// What holds of one document.
+/// Checks the invariants of one configuration.
 fn check(held: &Configuration) {
     let mut logs = BTreeSet::new();
     for (name, database) in &held.databases {
@@ -225,11 +225,11 @@ fn check(held: &Configuration) {
     for shard in held.shards() {
         let (seen, shard) = (shard, shard.shard);
         assert!(shard.log > LogId::CONFIGURATION && shard.log <= held.last_log);
-        assert!(logs.insert(shard.log), "{:?} twice", shard.log);
+        assert!(logs.insert(shard.log), "{:?} is used by two shards", shard.log);
         assert!(shard.revised <= held.version);
         let servers: Vec<NodeId> = seen.servers().map(|(id, _)| id).collect();
         let set: BTreeSet<NodeId> = servers.iter().copied().collect();
-        assert_eq!(servers.len(), set.len(), "a server has two places: {:?}", shard.places);
+        assert_eq!(servers.len(), set.len(), "a server is listed twice: {:?}", shard.places);
         assert!(shard.copies.keys().eq(set.iter()), "{:?} {:?}", shard.copies, shard.places);
         let marks = shard.places.iter().filter(|place| **place == Place::NewNode).count();
         assert!(marks <= 1 && !shard.places.is_empty() || !set.is_empty() || marks == 1);
@@ -239,7 +239,10 @@ fn check(held: &Configuration) {
             assert!(there || idle, "{status:?} on a server that is away");
         }
         if let Some(owner) = &shard.owner {
-            assert!(shard.places.contains(&Place::Named(owner.clone())), "{owner} has no place");
+            assert!(
+                shard.places.contains(&Place::Named(owner.clone())),
+                "owner {owner} is not in the placement"
+            );
         }
         if let Some(founding) = &shard.founding {
             check_founding(founding);
@@ -252,21 +255,21 @@ fn check(held: &Configuration) {
         }
     }
     let turns: BTreeSet<NodeId> = held.turns.iter().copied().collect();
-    assert_eq!(turns.len(), held.turns.len(), "two slots");
-    assert!(held.servers.keys().all(|id| turns.contains(id)), "no slot");
+    assert_eq!(turns.len(), held.turns.len(), "a server has two owner slots");
+    assert!(held.servers.keys().all(|id| turns.contains(id)), "a server has no owner slot");
     check_users(held);
 }
 
 fn check_users(held: &Configuration) {
     let admin = held.users.values().any(|user| user.role == UserRole::Admin);
-    assert!(admin || held.users.is_empty(), "users, and no admin: {:?}", held.users);
+    assert!(admin || held.users.is_empty(), "there are users but no admin: {:?}", held.users);
     assert!(held.users.len() <= Configuration::USERS_MAX);
     for (name, user) in &held.users {
         assert!(check_user_name(name).is_ok() && user.tokens.len() <= User::TOKENS_MAX);
     }
 }
 
-/// Configured by what it says of itself, no copy of a database moves.
+/// Checks that applying a database's own derived rules moves no copy.
 fn check_told(held: &Configuration) {
     for (name, database) in &held.databases {
         let command = ConfigCommand::Configure {
@@ -275,7 +278,7 @@ fn check_told(held: &Configuration) {
             rules: Box::new(DatabaseRules::of(database)),
             drop: BTreeSet::new(),
         };
-        // Refused where nobody who is listed is left: then it cannot be said anew either.
+        // The rules are rejected if none of the listed servers is left.
         let Ok(moves) = preview(held, &command) else { continue };
         let still = |m: &ShardMoves| {
             let lists = [&m.gains, &m.loses, &m.awaited];
@@ -290,10 +293,10 @@ fn check_founding(founding: &Founding) {
     assert!(founding.unborn.is_subset(&first.voters) && !founding.unborn.is_empty());
     assert!(first.tie_breaker.is_some_and(|tie| first.voters.contains(&tie)));
     let able = |id: NodeId| founding.unborn.contains(&id);
-    assert!(founding.led || Quorum::of(&founding.first).is_met(able), "it can never begin");
+    assert!(founding.led || Quorum::of(&founding.first).is_met(able), "the log can never start");
 }
 
-/// What holds of a document and the one after it.
+/// Checks the invariants between two consecutive versions.
 fn check_step(before: &Configuration, after: &Configuration, recovered: bool) {
     assert!(after.last_log >= before.last_log);
     let old: BTreeMap<LogId, (DatabaseId, &str, &Shard)> =
@@ -301,21 +304,22 @@ fn check_step(before: &Configuration, after: &Configuration, recovered: bool) {
     for shard in after.shards() {
         let (seen, shard) = (shard, shard.shard);
         let Some((database, name, was)) = old.get(&shard.log) else {
-            assert!(shard.log > before.last_log, "{:?} is used again", shard.log);
-            let founding = shard.founding.as_ref().expect("a new shard is founded");
+            assert!(shard.log > before.last_log, "{:?} is reused", shard.log);
+            let founding = shard.founding.as_ref().expect("a new shard has bootstrap state");
             assert_eq!(founding.unborn, founding.first.incoming.voters);
             let online = seen.masters().filter(|(_, s)| s.status == ServerStatus::Online);
             let online: BTreeSet<NodeId> = online.map(|(id, _)| id).collect();
-            assert_eq!(founding.unborn, online, "its masters that are there");
+            assert_eq!(founding.unborn, online, "the initial voters are the online masters");
             assert!(online.iter().all(|id| shard.copies[id] == CopyStatus::Online));
             assert_eq!(seen.preferred_leader(), founding.first.incoming.tie_breaker);
             continue;
         };
         assert_eq!((*database, *name), (seen.database.id, seen.name));
         if let Some(now) = shard.founding.as_ref().filter(|_| !recovered) {
-            let was = was.founding.as_ref().expect("founded anew");
+            let was =
+                was.founding.as_ref().expect("an existing shard must not be bootstrapped again");
             assert_eq!(now.first, was.first, "constant");
-            assert!(now.unborn.is_subset(&was.unborn), "only ever shrinks");
+            assert!(now.unborn.is_subset(&was.unborn), "the pending voters only shrink");
             assert!(now.led >= was.led);
         }
     }
@@ -324,7 +328,7 @@ fn check_step(before: &Configuration, after: &Configuration, recovered: bool) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
     #[test]
-    fn the_document_stays_whole_whatever_is_asked_of_it(
+    fn invariants_hold_for_any_command_sequence(
         acts in proptest::collection::vec(any_act(), 1..80)
     ) {
         let mut held = Some(cluster(&["n1", "n2", "n3"]));
@@ -351,7 +355,7 @@ proptest! {
             for shard in after.shards() {
                 let is = (shard.database.id, shard.name.to_owned());
                 let first = meant.entry(shard.shard.log).or_insert_with(|| is.clone());
-                prop_assert_eq!(first, &is, "a log that belonged to another shard");
+                prop_assert_eq!(first, &is, "the log belonged to another shard");
             }
             let bytes = postcard::to_allocvec(after).unwrap();
             prop_assert_eq!(&postcard::from_bytes::<Configuration>(&bytes).unwrap(), after);

@@ -1,4 +1,4 @@
-//! The document's transitions and the plan, one property a test.
+//! Tests of configuration commands and membership planning, and their shared helpers.
 
 mod bounds;
 mod bringing;
@@ -67,14 +67,14 @@ fn founded(count: u128, defaults: Defaults) -> Configuration {
     document.unwrap()
 }
 
-/// Applies and returns the changed document.
+/// The configuration after applying `command`.
 fn after(document: &Configuration, command: &ConfigCommand) -> Configuration {
     let mut document = Some(document.clone());
     apply(&mut document, command).unwrap();
     document.unwrap()
 }
 
-/// The reason for which a command is refused; the document must be untouched.
+/// The rejection of `command`. Asserts that the configuration is unchanged.
 fn refused(document: &Configuration, command: &ConfigCommand) -> super::Rejection {
     let mut changed = Some(document.clone());
     let reason = apply(&mut changed, command).unwrap_err();
@@ -146,7 +146,7 @@ fn drop_shard(shard: &str) -> ConfigCommand {
     ConfigCommand::DropShard { name: "demo".into(), id: DEMO, shard: shard.into() }
 }
 
-/// A list of servers as in the JSON; `+` is the mark.
+/// Parses a space-separated server list in which `+` stands for `<NEW_NODE>`.
 fn places(text: &str) -> Vec<PlaceRule> {
     let place = |name: &str| match name {
         "+" => PlaceRule::NewNode,
@@ -159,7 +159,7 @@ fn on(text: &str) -> ShardRules {
     ShardRules { places: Some(places(text)), ..ShardRules::default() }
 }
 
-/// Rules with these shards: name and servers.
+/// Rules for these shards, each given as a name and a server list.
 fn rules(shards: &[(&str, &str)]) -> DatabaseRules {
     let shards = shards.iter().map(|(name, servers)| ((*name).to_owned(), on(servers))).collect();
     DatabaseRules { shards, ..DatabaseRules::default() }
@@ -169,7 +169,7 @@ fn shard<'a>(document: &'a Configuration, name: &str) -> ShardRef<'a> {
     document.shard("demo", name).unwrap()
 }
 
-/// The leader of the shard's log, knowing the present document, says how far a copy is.
+/// A copy status request based on the current configuration version.
 fn set_copy(
     document: &Configuration,
     name: &str,
@@ -180,7 +180,7 @@ fn set_copy(
     ConfigCommand::SetCopy { log, node: node(number), status, judged_at: document.version }
 }
 
-/// All copies of the shard that can come online have.
+/// The configuration after bringing every eligible copy of the shard online.
 fn caught_up(document: &Configuration, name: &str) -> Configuration {
     let mut document = document.clone();
     for id in shard(&document.clone(), name).shard.copies.keys() {
@@ -197,8 +197,8 @@ fn born(document: &Configuration, name: &str, numbers: &[u128]) -> ConfigCommand
     ConfigCommand::Born { log: shard(document, name).shard.log, nodes: nodes(numbers) }
 }
 
-/// The names of the servers of a shard, in the order of its places; `+` is the mark, and a name
-/// without a server is in brackets.
+/// Formats a shard's placement. `+` is the `<NEW_NODE>` marker, and a name without a server is in
+/// brackets.
 fn placed(document: &Configuration, name: &str) -> String {
     use super::Place;
     let shard = shard(document, name);

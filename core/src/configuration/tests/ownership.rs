@@ -1,4 +1,4 @@
-//! Who owns a shard, and who is next.
+//! Shard ownership and the order of failover candidates.
 
 use std::collections::BTreeMap;
 
@@ -45,7 +45,7 @@ fn shards_are_spread_evenly_over_the_masters() {
 }
 
 #[test]
-fn a_server_that_leaves_moves_only_its_own_shards_and_gets_just_those_back() {
+fn leaving_server_moves_only_its_own_shards_and_gets_them_back() {
     for registration in [Registration::Static, Registration::Dynamic] {
         let before = many(&["a", "b", "c", "d"], 40);
         let gone = match registration {
@@ -57,7 +57,7 @@ fn a_server_that_leaves_moves_only_its_own_shards_and_gets_just_those_back() {
             if *owner == Some(node(2)) {
                 assert!(is[log].is_some_and(|owner| owner != node(2)));
             } else {
-                assert_eq!(is[log], *owner, "moved without need");
+                assert_eq!(is[log], *owner, "a shard moved unnecessarily");
             }
         }
         let shares = shares(&gone);
@@ -72,7 +72,7 @@ fn a_server_that_leaves_moves_only_its_own_shards_and_gets_just_those_back() {
 }
 
 #[test]
-fn a_newcomer_takes_a_fair_share_and_moves_nothing_between_the_others() {
+fn new_server_takes_a_fair_share_and_moves_no_other_shard() {
     let before = many(&["a", "b", "c"], 60);
     let joined = all_caught_up(&after(&before, &join(9, "n")));
     let (was, is) = (owners(&before), owners(&joined));
@@ -82,7 +82,7 @@ fn a_newcomer_takes_a_fair_share_and_moves_nothing_between_the_others() {
 }
 
 #[test]
-fn a_newcomer_takes_over_the_turns_of_one_that_is_gone() {
+fn new_server_takes_the_slot_of_a_removed_one() {
     let before = many(&["a", "b", "c"], 30);
     let gone = after(&before, &remove(2, RemoveReason::Left));
     let replaced = all_caught_up(&after(&gone, &join(9, "n")));
@@ -94,32 +94,35 @@ fn a_newcomer_takes_over_the_turns_of_one_that_is_gone() {
 }
 
 #[test]
-fn a_named_first_place_owns_and_without_it_the_others_take_turns() {
+fn first_named_server_owns_and_the_others_rotate_as_fallback() {
     let given = rules(&[("s1", "b a c"), ("s2", "b a c"), ("s3", "x c +")]);
     let document = after(&cluster(&["a", "b", "c"]), &create(&given));
     for name in ["s1", "s2"] {
         assert_eq!(shard(&document, name).preferred_owner(), Some(node(2)));
     }
-    assert!(shard(&document, "s3").preferred_owner().is_some(), "nobody waits for x");
+    assert!(
+        shard(&document, "s3").preferred_owner().is_some(),
+        "a listed server that has not joined is skipped"
+    );
     let gone = after(&document, &away(2));
     let next = |name: &str| shard(&gone, name).preferred_owner();
     assert!(next("s1") != next("s2") && next("s1").is_some() && next("s2").is_some());
 }
 
 #[test]
-fn while_a_static_owner_is_away_nobody_owns_and_a_caretaker_leads() {
+fn caretaker_leads_while_the_static_owner_is_away() {
     let document = after(&cluster(&["a", "b", "c"]), &create(&rules(&[("notes", "a b c")])));
     let document = after(&document, &set_owner("notes", Some("b")));
     assert_eq!(shard(&document, "notes").candidates()[0], node(2));
     let gone = after(&document, &away(2));
     let notes = shard(&gone, "notes");
     assert_eq!(notes.preferred_owner(), None);
-    assert_eq!(notes.preferred_leader(), Some(node(1)), "the first place");
+    assert_eq!(notes.preferred_leader(), Some(node(1)), "the first listed server leads");
     assert!(!notes.may_own(node(1)) && notes.may_own(node(2)));
     assert_eq!(notes.shard.owner.as_deref(), Some("b"), "never reassigned");
     let returned = caught_up(&after(&gone, &back(2)), "notes");
     assert_eq!(shard(&returned, "notes").preferred_owner(), Some(node(2)));
-    // Also when it is taken out, and until it is back under its name.
+    // The same holds after a removal, until a server joins under that name.
     let out = after(&document, &remove(2, RemoveReason::Unreachable));
     assert_eq!(shard(&out, "notes").preferred_owner(), None);
     let renewed = caught_up(&after(&out, &join(9, "b")), "notes");
@@ -127,7 +130,7 @@ fn while_a_static_owner_is_away_nobody_owns_and_a_caretaker_leads() {
 }
 
 #[test]
-fn a_replica_never_owns_even_if_it_is_first() {
+fn replica_never_owns_even_if_listed_first() {
     let defaults = Defaults { roles: [("r".into(), Role::Replica)].into(), ..Defaults::default() };
     let document = cluster_of(&["a", "r", "b"], defaults);
     let document = after(&document, &create(&rules(&[("notes", "r a b"), ("mail", "+")])));
@@ -143,7 +146,7 @@ fn a_replica_never_owns_even_if_it_is_first() {
 
 proptest! {
     #[test]
-    fn candidates_are_online_masters_in_an_order_that_absence_does_not_change(
+    fn candidate_order_is_unaffected_by_absent_servers(
         servers in 1_usize..9,
         shards in 1_usize..40,
         gone in proptest::collection::btree_set(1_u128..9, 0..5),

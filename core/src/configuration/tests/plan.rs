@@ -1,3 +1,5 @@
+//! Membership planning for the configuration log.
+
 use super::super::{
     ConfigCommand, Configuration, Defaults, Reach, RemoveReason, Role, ServerStatus, plan,
 };
@@ -9,7 +11,7 @@ fn membership(voters: &[u128], tie_breaker: u128, learners: &[u128]) -> Membersh
     Membership { incoming: half, learners: nodes(learners), ..Membership::default() }
 }
 
-/// Plans with all reachable and caught up but those named.
+/// Plans a change with every node reachable and caught up, except those listed.
 fn planned(
     document: &Configuration,
     membership: &Membership,
@@ -22,14 +24,14 @@ fn planned(
 }
 
 #[test]
-fn a_membership_that_implements_the_configuration_is_left_alone() {
+fn matching_membership_needs_no_change() {
     let document = founded(3, Defaults::default());
     assert_eq!(planned(&document, &membership(&[1, 2, 3], 1, &[]), &[], &[]), None);
     assert_eq!(planned(&document, &membership(&[1, 2, 3], 1, &[]), &[3], &[]), None);
 }
 
 #[test]
-fn a_joiner_is_a_learner_first_and_a_voter_once_caught_up() {
+fn new_server_is_a_learner_until_caught_up() {
     let document = founded(3, Defaults::default());
     let change = planned(&document, &membership(&[1, 2], 1, &[]), &[], &[]).unwrap();
     assert_eq!((change.half.voters, change.learners), (nodes(&[1, 2]), nodes(&[3])));
@@ -42,7 +44,7 @@ fn a_joiner_is_a_learner_first_and_a_voter_once_caught_up() {
 }
 
 #[test]
-fn a_replica_never_votes_and_a_master_made_replica_stops_to() {
+fn replica_never_votes_and_a_demoted_master_loses_its_vote() {
     let document = founded(3, Defaults::default());
     let replica = ConfigCommand::SetRole { node: node(3), role: Role::Replica };
     let document = after(&document, &replica);
@@ -52,12 +54,12 @@ fn a_replica_never_votes_and_a_master_made_replica_stops_to() {
 }
 
 #[test]
-fn the_tie_breaker_moves_to_the_longest_member_in_reach_when_its_holder_is_away() {
+fn tie_breaker_moves_to_the_oldest_reachable_voter() {
     let document = founded(4, Defaults::default());
     let present = membership(&[1, 2, 3, 4], 1, &[]);
     let change = planned(&document, &present, &[1], &[]).unwrap();
     assert_eq!(change.half.tie_breaker, Some(node(2)));
-    assert_eq!(change.half.voters, nodes(&[1, 2, 3, 4]), "the one that is away still counts");
+    assert_eq!(change.half.voters, nodes(&[1, 2, 3, 4]), "an away server still votes");
     let change = planned(&document, &present, &[1, 2], &[]);
     assert_eq!(change.unwrap().half.tie_breaker, Some(node(3)));
 }
@@ -79,7 +81,7 @@ fn a_wiped_server_takes_its_predecessors_vote_in_one_change() {
 }
 
 #[test]
-fn a_removed_server_loses_its_vote_and_the_tie_breaker_with_it() {
+fn removed_server_loses_its_vote_and_the_tie_breaker() {
     let document = founded(2, Defaults::default());
     let remove = ConfigCommand::Remove { node: node(1), reason: RemoveReason::Left };
     let document = after(&document, &remove);
@@ -88,21 +90,21 @@ fn a_removed_server_loses_its_vote_and_the_tie_breaker_with_it() {
 }
 
 #[test]
-fn no_change_is_planned_whose_voters_could_not_decide_with_those_in_reach() {
+fn no_change_is_planned_without_a_reachable_quorum() {
     let document = founded(3, Defaults::default());
     let remove = ConfigCommand::Remove { node: node(2), reason: RemoveReason::Operator };
     let document = after(&document, &remove);
-    // Of 1 and 3 only 1 is there; with the tie-breaker that is enough, without it is not.
+    // Of 1 and 3, only 1 is reachable. With the tie-breaker that is a quorum.
     assert!(planned(&document, &membership(&[1, 2, 3], 1, &[]), &[3], &[]).is_some());
     assert_eq!(planned(&document, &membership(&[1, 2, 3], 3, &[]), &[1, 3], &[]), None);
 }
 
 #[test]
-fn nothing_is_left_to_a_voter_that_lags() {
+fn quorum_never_depends_on_a_lagging_voter() {
     let document = founded(3, Defaults::default());
     let remove = ConfigCommand::Remove { node: node(2), reason: RemoveReason::Operator };
     let document = after(&document, &remove);
-    // 1 has been in it longest, and acknowledges nothing.
+    // 1 is the oldest member but acknowledges nothing.
     let change = planned(&document, &membership(&[1, 2, 3], 2, &[]), &[], &[1]).unwrap();
     assert_eq!((change.half.voters, change.half.tie_breaker), (nodes(&[1, 3]), Some(node(3))));
     let change = planned(&document, &membership(&[1, 2, 3], 1, &[]), &[], &[1]).unwrap();
@@ -112,7 +114,8 @@ fn nothing_is_left_to_a_voter_that_lags() {
 
 #[test]
 fn learners_are_added_while_the_voters_cannot_change() {
-    // Of the voters, 1 was removed and leads, 2 is away; 3 and 4 are to decide once caught up.
+    // Voter 1 was removed and leads, and voter 2 is away. 3 and 4 will form the quorum once caught
+    // up.
     let document = founded(4, Defaults::default());
     let remove = ConfigCommand::Remove { node: node(1), reason: RemoveReason::Operator };
     let document = after(&document, &remove);
@@ -124,7 +127,7 @@ fn learners_are_added_while_the_voters_cannot_change() {
 }
 
 #[test]
-fn nothing_is_planned_while_a_joint_membership_is_in_force() {
+fn nothing_is_planned_during_joint_consensus() {
     let document = founded(3, Defaults::default());
     let mut present = membership(&[1, 2], 1, &[]);
     present.outgoing = Some(present.incoming.clone());

@@ -1,4 +1,4 @@
-//! How the membership of a shard's log follows the document.
+//! Membership planning for shard logs.
 
 use proptest::prelude::*;
 
@@ -24,15 +24,15 @@ fn planned(
     plan_shard(shard(document, name), membership, &reach)
 }
 
-/// Carries a change out, both entries of it.
+/// The membership after both entries of a joint change.
 fn done(membership: &Membership, change: Change) -> Membership {
     check(membership, &change);
     let Change { half, learners, version } = change;
     Membership { incoming: half, outgoing: None, learners, version }
 }
 
-/// What the log itself would refuse must not be planned, and the joint membership on the way must
-/// have no quorum apart from one of the old or of the new.
+/// Checks that Raft would accept the change, and that every joint quorum intersects all old and new
+/// quorums.
 fn check(membership: &Membership, change: &Change) {
     let half = &change.half;
     assert!(!membership.is_joint() && change.version >= membership.version);
@@ -57,7 +57,7 @@ fn check(membership: &Membership, change: &Change) {
     }
 }
 
-/// Plans until nothing is left to do, with the leader granting what has caught up.
+/// Applies planned changes until none is left, with every node reachable and caught up.
 fn settled(document: &Configuration, name: &str, membership: &Membership) -> Membership {
     let mut membership = membership.clone();
     for _ in 0..20 {
@@ -66,14 +66,14 @@ fn settled(document: &Configuration, name: &str, membership: &Membership) -> Mem
             None => return membership,
         }
     }
-    panic!("never settles: {membership:?}")
+    panic!("the membership does not converge: {membership:?}")
 }
 
 fn first(document: &Configuration, name: &str) -> Membership {
     shard(document, name).shard.founding.as_ref().unwrap().first.clone()
 }
 
-/// The log has a leader, and the document knows it.
+/// Records that the log has a leader. Returns the configuration and the initial membership.
 fn led(document: &Configuration, name: &str) -> (Configuration, Membership) {
     let first = first(document, name);
     let holders: Vec<u128> = first.incoming.voters.iter().map(|id| id.0).collect();
@@ -85,13 +85,13 @@ fn demo(names: &[&str], servers: &str) -> (Configuration, Membership) {
 }
 
 #[test]
-fn the_first_membership_implements_the_document_that_made_it() {
+fn initial_membership_needs_no_change() {
     let (document, first) = demo(&["a", "b", "c"], "+");
     assert_eq!(planned(&document, "notes", &first, &[]), None);
 }
 
 #[test]
-fn nobody_is_taken_out_of_a_log_before_the_document_knows_that_it_has_a_leader() {
+fn no_voter_is_removed_before_the_log_has_had_a_leader() {
     let document = after(&cluster(&["a", "b", "c"]), &create(&rules(&[("notes", "a +")])));
     let first = first(&document, "notes");
     let gone = after(&document, &remove(3, RemoveReason::Unreachable));
@@ -101,7 +101,7 @@ fn nobody_is_taken_out_of_a_log_before_the_document_knows_that_it_has_a_leader()
 }
 
 #[test]
-fn a_copy_is_a_learner_until_the_leader_grants_online_and_then_a_voter() {
+fn copy_is_a_learner_until_it_is_online() {
     let (document, first) = demo(&["a", "b"], "+");
     let joined = after(&document, &join(3, "c"));
     let learning = settled(&joined, "notes", &first);
@@ -115,10 +115,10 @@ fn a_copy_is_a_learner_until_the_leader_grants_online_and_then_a_voter() {
 }
 
 #[test]
-fn a_voter_stays_one_whatever_becomes_of_its_copy() {
+fn voter_keeps_its_vote_whatever_its_copy_status() {
     let (document, first) = demo(&["a", "b", "c"], "+");
     let gone = after(&document, &away(3));
-    assert_eq!(planned(&gone, "notes", &first, &[3]), None, "static, away, awaited");
+    assert_eq!(planned(&gone, "notes", &first, &[3]), None, "an away server keeps its vote");
     let returned = after(&gone, &back(3));
     assert_eq!(planned(&returned, "notes", &first, &[]), None);
     for status in [CopyStatus::Backup, CopyStatus::Synchronizing] {
@@ -128,7 +128,7 @@ fn a_voter_stays_one_whatever_becomes_of_its_copy() {
 }
 
 #[test]
-fn a_dynamic_server_that_was_removed_loses_its_vote() {
+fn removed_dynamic_server_loses_its_vote() {
     let (document, first) = demo(&["a", "b", "c"], "a b +");
     for number in [2, 3] {
         let gone = after(&document, &remove(number, RemoveReason::Unreachable));
@@ -139,7 +139,7 @@ fn a_dynamic_server_that_was_removed_loses_its_vote() {
 }
 
 #[test]
-fn a_replica_learns_and_never_votes() {
+fn replica_is_always_a_learner() {
     let document = after(&cluster(&["a", "b"]), &role(2, Role::Replica));
     let document = after(&document, &create(&rules(&[("notes", "a b")])));
     let (document, first) = led(&document, "notes");
@@ -157,7 +157,7 @@ fn a_replica_learns_and_never_votes() {
 }
 
 #[test]
-fn the_tie_breaker_moves_when_its_holder_is_away_and_not_when_the_owner_changes() {
+fn tie_breaker_moves_on_failure_but_not_on_owner_change() {
     let (document, first) = demo(&["a", "b", "c", "d"], "d a b c");
     assert_eq!(first.incoming.tie_breaker, Some(node(4)));
     let change = planned(&document, "notes", &first, &[4]).unwrap();
@@ -167,14 +167,14 @@ fn the_tie_breaker_moves_when_its_holder_is_away_and_not_when_the_owner_changes(
 }
 
 #[test]
-fn nothing_is_planned_that_those_in_reach_could_not_finish() {
+fn no_change_is_planned_without_a_reachable_quorum() {
     let (document, first) = demo(&["a", "b", "c"], "+");
     let gone = after(&document, &remove(3, RemoveReason::Unreachable));
     let alone = Membership {
         incoming: Half { tie_breaker: Some(node(3)), ..first.incoming.clone() },
         ..first
     };
-    // Of a and b only a is there: with the tie-breaker moved to it, that is half.
+    // Of a and b, only a is reachable. Moving the tie-breaker to it makes that a quorum.
     let change = planned(&gone, "notes", &alone, &[2, 3]).unwrap();
     assert_eq!(change.half.tie_breaker, Some(node(1)));
     assert_eq!(planned(&gone, "notes", &alone, &[1, 2, 3]), None);
@@ -193,7 +193,7 @@ fn nothing_is_planned_while_joint_or_from_an_older_version() {
 }
 
 #[test]
-fn where_nothing_is_deployed_by_itself_a_copy_is_no_member_until_it_is_asked_for() {
+fn without_auto_deploy_a_copy_is_no_member_until_requested() {
     let mut given = rules(&[("notes", "+")]);
     given.settings.auto_deploy = false;
     let (document, first) = led(&after(&cluster(&["a", "b"]), &create(&given)), "notes");
@@ -202,7 +202,7 @@ fn where_nothing_is_deployed_by_itself_a_copy_is_no_member_until_it_is_asked_for
     let asked = after(&joined, &set_copy(&joined, "notes", 3, CopyStatus::Synchronizing));
     let members = settled(&asked, "notes", &first);
     assert_eq!(members.learners, nodes(&[3]));
-    // Once a member it need not be asked for again.
+    // A member does not have to be requested again.
     let returned = after(&after(&asked, &away(3)), &back(3));
     assert_eq!(shard(&returned, "notes").shard.copies[&node(3)], CopyStatus::NotAvailable);
     assert_eq!(planned(&returned, "notes", &members, &[]), None);
@@ -211,7 +211,7 @@ fn where_nothing_is_deployed_by_itself_a_copy_is_no_member_until_it_is_asked_for
 }
 
 #[test]
-fn a_shard_that_moves_keeps_its_old_voters_until_the_new_ones_have_caught_up() {
+fn moving_shard_keeps_old_voters_until_new_ones_catch_up() {
     let (document, first) = demo(&["a", "b", "c", "d"], "a b");
     let moved = after(&document, &configure(&rules(&[("notes", "c d")])));
     let members = settled(&moved, "notes", &first);
@@ -225,14 +225,14 @@ fn a_shard_that_moves_keeps_its_old_voters_until_the_new_ones_have_caught_up() {
     let both = caught_up(&one, "notes");
     let members = settled(&both, "notes", &members);
     assert_eq!((members.incoming.voters, members.learners), (nodes(&[3, 4]), nodes(&[])));
-    // Nobody waits for a server that is away.
+    // The move does not wait for a server that is away.
     let gone = after(&one, &away(4));
     let members = settled(&gone, "notes", &settled(&moved, "notes", &first));
     assert_eq!((members.incoming.voters, members.learners), (nodes(&[3]), nodes(&[4])));
 }
 
 #[test]
-fn a_shard_that_moves_does_not_wait_for_a_copy_that_an_operator_has_put_out_of_use() {
+fn moving_shard_does_not_wait_for_an_offline_copy() {
     let (document, first) = demo(&["a", "b", "c", "d"], "a b");
     let moved = after(&document, &configure(&rules(&[("notes", "c d")])));
     let receiving = settled(&moved, "notes", &first);
@@ -241,7 +241,7 @@ fn a_shard_that_moves_does_not_wait_for_a_copy_that_an_operator_has_put_out_of_u
         let log = shard(document, "notes").shard.log;
         after(document, &ConfigCommand::SetOffline { log, node: node(id), offline })
     };
-    // Both of the new ones: then the old ones are all there is.
+    // With both new copies offline, the old voters stay.
     let neither = offline(&offline(&moved, 3, true), 4, true);
     assert_eq!(settled(&neither, "notes", &receiving).incoming, receiving.incoming);
     let one = caught_up(&offline(&moved, 4, true), "notes");
@@ -255,7 +255,7 @@ fn a_shard_that_moves_does_not_wait_for_a_copy_that_an_operator_has_put_out_of_u
 }
 
 #[test]
-fn a_wiped_disk_takes_the_vote_of_its_predecessor_in_one_change() {
+fn wiped_server_takes_its_predecessors_vote_in_one_change() {
     let (document, first) = demo(&["a", "b", "c"], "a b c");
     let wiped = after(&after(&document, &away(3)), &join(9, "c"));
     let members = settled(&wiped, "notes", &first);
@@ -268,16 +268,16 @@ fn a_wiped_disk_takes_the_vote_of_its_predecessor_in_one_change() {
 }
 
 #[test]
-fn a_shard_whose_every_server_was_wiped_keeps_the_voters_it_had() {
+fn shard_keeps_its_voters_when_all_its_servers_are_wiped() {
     let (document, first) = demo(&["a", "b"], "b");
     let gone = after(&document, &away(2));
     assert_eq!(planned(&gone, "notes", &first, &[2]), None);
     let wiped = after(&gone, &join(9, "b"));
     let change = planned(&wiped, "notes", &first, &[2]).unwrap();
-    assert_eq!(change.half, first.incoming, "a copy that holds nothing does not take over");
+    assert_eq!(change.half, first.incoming, "an empty copy must not take over");
 }
 
-/// One random thing that happens to a cluster, or to what its leader sees.
+/// A random change to the cluster, or a planning step with some nodes unreachable.
 #[derive(Clone, Debug)]
 enum Step {
     Away(u128),
@@ -311,7 +311,7 @@ fn any_step() -> impl Strategy<Value = Step> {
 
 proptest! {
     #[test]
-    fn whatever_happens_every_membership_is_one_safe_step_from_the_one_before(
+    fn every_planned_membership_change_is_safe(
         steps in proptest::collection::vec(any_step(), 1..80)
     ) {
         let names = ["n1", "n2", "n3"];
@@ -331,14 +331,14 @@ proptest! {
                     if let Some(change) = planned(&document, "notes", &members, &gone) {
                         let reached = |id: NodeId| !gone.contains(&id.0);
                         if change.half != members.incoming {
-                            prop_assert!(Quorum::of_half(&change.half).is_met(reached), "a minority");
+                            prop_assert!(Quorum::of_half(&change.half).is_met(reached), "the new voters have no reachable quorum");
                         }
                         let seen = shard(&document, "notes");
                         for voter in change.half.voters.difference(&members.incoming.voters) {
                             prop_assert_eq!(seen.shard.copies.get(voter), Some(&CopyStatus::Online));
                             prop_assert!(seen.masters().any(|(id, _)| id == *voter));
                         }
-                        // Who still is a master with a place never loses its vote, but to its successor.
+                        // A placed master never loses its vote.
                         for voter in members.incoming.voters.difference(&change.half.voters) {
                             prop_assert!(seen.masters().all(|(id, _)| id != *voter));
                         }
@@ -349,7 +349,7 @@ proptest! {
             };
             let _ = apply(&mut held, &command);
         }
-        // When all are there and caught up, the masters vote, the others learn, and it is over.
+        // With every server online and caught up, exactly the masters vote and planning stops.
         let mut document = held.unwrap();
         for id in document.servers.clone().into_keys() {
             document = after_or_same(&document, &status_online(id));
@@ -376,7 +376,7 @@ fn after_or_same(document: &Configuration, command: &super::ConfigCommand) -> Co
 }
 
 #[test]
-fn a_database_without_rules_is_planned_like_any_other() {
+fn default_database_is_planned_like_any_other() {
     let document = after(&cluster(&["a"]), &create(&DatabaseRules::default()));
     let (document, members) = led(&document, "main");
     let joined = after(&document, &join(2, "b"));

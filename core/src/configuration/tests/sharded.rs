@@ -1,4 +1,4 @@
-//! The documented example of a sharded database, and what joining does to it.
+//! The documented example of a sharded database, and how joins change its placement.
 
 use super::super::{CopyStatus, DatabaseRules, Registration, Rejection, RemoveReason, preview};
 use super::{
@@ -17,7 +17,7 @@ fn example() -> DatabaseRules {
 }
 
 #[test]
-fn while_only_usa_exists_the_shard_that_is_europes_alone_is_refused_by_name() {
+fn shard_placed_only_on_a_missing_server_is_rejected() {
     let (database, shard) = ("demo".to_owned(), "client_europe".to_owned());
     let servers = vec!["europe".to_owned()];
     let expected = Rejection::NoneThere { database, shard, servers };
@@ -25,23 +25,23 @@ fn while_only_usa_exists_the_shard_that_is_europes_alone_is_refused_by_name() {
     assert_eq!(refused, expected);
     assert_eq!(
         refused.to_string(),
-        "the shard 'client_europe' of 'demo' is placed on europe only, not in the cluster: start \
-         one of them first, or list another"
+        "the shard 'client_europe' of 'demo' lists only servers that are not in the cluster \
+         (europe); start one of them first, or list another"
     );
 }
 
 #[test]
-fn each_shard_is_where_it_belongs_and_who_is_missing_takes_its_place_when_it_joins() {
+fn shards_are_placed_as_listed_and_a_missing_server_is_added_on_join() {
     let document = cluster(&["usa", "europe"]);
     let moves = preview(&document, &create(&example())).unwrap();
     let shown: Vec<String> = moves.iter().map(ToString::to_string).collect();
     assert_eq!(
         shown,
         [
-            "demo/client_china: is new; on usa, europe; awaits china; owner usa, before nobody",
-            "demo/client_europe: is new; on europe; owner europe, before nobody",
-            "demo/client_usa: is new; on usa, europe; owner usa, before nobody",
-            "demo/main: is new; on usa, europe; owner usa, before nobody",
+            "demo/client_china: is new; on usa, europe; waiting for china; owner usa (was none)",
+            "demo/client_europe: is new; on europe; owner europe (was none)",
+            "demo/client_usa: is new; on usa, europe; owner usa (was none)",
+            "demo/main: is new; on usa, europe; owner usa (was none)",
         ]
     );
     let founded = after(&document, &create(&example()));
@@ -49,7 +49,7 @@ fn each_shard_is_where_it_belongs_and_who_is_missing_takes_its_place_when_it_joi
     assert_eq!(first.incoming.voters, super::nodes(&[1, 2]));
     let joined = after(&founded, &join(3, "china"));
     assert_eq!(placed(&joined, "client_china"), "china usa europe");
-    assert_eq!(placed(&joined, "client_usa"), "usa europe", "not a place of china's");
+    assert_eq!(placed(&joined, "client_usa"), "usa europe", "china is not listed for this shard");
     assert_eq!(placed(&joined, "client_europe"), "europe");
     assert_eq!(placed(&joined, "main"), "usa europe china +");
     let china = shard(&joined, "client_china");
@@ -62,14 +62,14 @@ fn each_shard_is_where_it_belongs_and_who_is_missing_takes_its_place_when_it_joi
 }
 
 #[test]
-fn a_shard_whose_only_holder_is_away_has_no_owner_and_no_other_server_gets_one() {
+fn shard_has_no_owner_while_its_only_server_is_away() {
     let document = after(&cluster(&["usa", "europe", "china"]), &create(&example()));
     let gone = after(&document, &away(2));
     let europe = shard(&gone, "client_europe");
     assert_eq!((europe.preferred_owner(), europe.preferred_leader()), (None, None));
     assert_eq!(shard(&gone, "client_usa").preferred_owner(), Some(node(1)));
-    assert!(!gone.may_go(node(2)), "it is awaited");
-    // A wiped disk takes the name and the place, and must not begin the log: it has no copy.
+    assert!(!gone.may_go(node(2)), "the only holder must not be removed");
+    // A wiped server takes over the name and placement, but must not initialize the log.
     let wiped = after(&gone, &join(9, "europe"));
     let europe = shard(&wiped, "client_europe");
     assert_eq!(europe.shard.copies[&node(9)], CopyStatus::NotAvailable);
@@ -77,14 +77,14 @@ fn a_shard_whose_only_holder_is_away_has_no_owner_and_no_other_server_gets_one()
 }
 
 #[test]
-fn a_joining_server_is_inserted_before_the_mark_unless_it_is_listed() {
+fn joining_server_is_inserted_before_the_marker_unless_listed() {
     let document = after(&cluster(&["a", "b"]), &create(&rules(&[("notes", "b + late")])));
     assert_eq!(placed(&document, "notes"), "b a + [late]");
     let document = after(&document, &join(3, "c"));
     assert_eq!(placed(&document, "notes"), "b a c + [late]");
     let document = after(&document, &join(4, "late"));
     assert_eq!(placed(&document, "notes"), "b a c + late");
-    // A dynamic server that is removed goes from where it joined, and stays where it is named.
+    // A removed server disappears where the marker added it, and stays where it is listed by name.
     let removed = after(&document, &remove(2, RemoveReason::Unreachable));
     let removed = after(&removed, &remove(3, RemoveReason::Unreachable));
     assert_eq!(placed(&removed, "notes"), "[b] a + late");
@@ -92,7 +92,7 @@ fn a_joining_server_is_inserted_before_the_mark_unless_it_is_listed() {
 }
 
 #[test]
-fn a_wiped_disk_takes_the_places_of_its_predecessor() {
+fn wiped_server_takes_its_predecessors_placements() {
     let document = after(&cluster(&["a", "b", "c"]), &create(&rules(&[("notes", "c b")])));
     let document = after(&document, &away(2));
     let wiped = after(&document, &join(9, "b"));

@@ -1,3 +1,5 @@
+//! Commands that change servers, merge clusters and recover a cluster.
+
 use proptest::prelude::*;
 
 use super::super::{
@@ -9,7 +11,7 @@ use crate::configuration::Configuration;
 use crate::ids::{ClusterId, ConfigVersion, DatabaseId, Start};
 
 #[test]
-fn every_change_raises_the_version_by_one_and_nothing_else_does() {
+fn only_changes_increment_the_version() {
     let document = founded(3, Defaults::default());
     assert_eq!(document.version, ConfigVersion(3));
     let changed = after(&document, &away(2));
@@ -20,7 +22,7 @@ fn every_change_raises_the_version_by_one_and_nothing_else_does() {
 }
 
 #[test]
-fn a_missing_strategy_registers_as_static_and_a_listed_name_is_static_always() {
+fn default_registration_and_listed_servers_are_static() {
     let mut defaults = Defaults { new_node_strategy: Registration::Dynamic, ..Defaults::default() };
     defaults.roles.insert("n2".to_owned(), Role::Replica);
     let document = founded(3, defaults);
@@ -32,7 +34,7 @@ fn a_missing_strategy_registers_as_static_and_a_listed_name_is_static_always() {
 }
 
 #[test]
-fn a_name_in_use_is_refused_with_the_address_of_its_holder() {
+fn duplicate_name_is_rejected_with_the_holders_address() {
     let document = founded(2, Defaults::default());
     let holder = document.servers[&node(2)].addresses.node;
     let expected = Rejection::DuplicateName { name: "n2".to_owned(), holder };
@@ -40,25 +42,28 @@ fn a_name_in_use_is_refused_with_the_address_of_its_holder() {
 }
 
 #[test]
-fn a_name_whose_holder_is_away_goes_to_the_newcomer_with_its_role_and_registration() {
+fn new_server_replaces_an_away_server_of_the_same_name() {
     let mut defaults = Defaults::default();
     defaults.roles.insert("n2".to_owned(), Role::Replica);
     let document = after(&founded(3, defaults), &away(2));
     let changed = after(&document, &join(9, "n2"));
-    assert!(!changed.servers.contains_key(&node(2)), "the old one is out in the same version");
+    assert!(
+        !changed.servers.contains_key(&node(2)),
+        "the old server is removed in the same version"
+    );
     let new = &changed.servers[&node(9)];
     assert_eq!((new.role, new.replaces), (Role::Replica, Some(node(2))));
     assert_eq!(changed.version, document.version.next());
 }
 
 #[test]
-fn a_server_does_not_rename_itself_to_one_that_is_away() {
+fn server_cannot_rename_itself_to_an_away_servers_name() {
     let document = after(&founded(3, Defaults::default()), &away(2));
     assert!(matches!(refused(&document, &join(3, "n2")), Rejection::DuplicateName { .. }));
 }
 
 #[test]
-fn names_with_dots_slashes_or_nothing_in_them_are_refused() {
+fn invalid_server_names_are_rejected() {
     let document = founded(1, Defaults::default());
     for name in ["", "a.b", "a/b", "ä", "a b", &"x".repeat(65)] {
         assert!(matches!(refused(&document, &join(2, name)), Rejection::BadName { .. }), "{name}");
@@ -75,11 +80,11 @@ fn joining_again_only_updates_what_changed() {
     let changed = after(&document, &again);
     let server = &changed.servers[&node(2)];
     assert_eq!((server.status, server.addresses), (ServerStatus::Online, addresses(77)));
-    assert_eq!(server.joined, document.servers[&node(2)].joined, "as long a member as before");
+    assert_eq!(server.joined, document.servers[&node(2)].joined, "the join version is unchanged");
 }
 
 #[test]
-fn the_last_master_can_neither_go_nor_become_a_replica() {
+fn last_master_cannot_be_removed_or_demoted() {
     let document = founded(2, Defaults::default());
     let replica = |n| ConfigCommand::SetRole { node: node(n), role: Role::Replica };
     let document = after(&document, &replica(2));
@@ -89,7 +94,7 @@ fn the_last_master_can_neither_go_nor_become_a_replica() {
 }
 
 #[test]
-fn who_was_taken_out_by_an_operator_is_remembered_until_it_joins_again() {
+fn operator_removal_is_remembered_until_the_server_rejoins() {
     let document = after(&founded(2, Defaults::default()), &remove(2, RemoveReason::Operator));
     assert!(document.expelled.contains_key(&node(2)));
     assert!(!after(&document, &join(2, "n2")).expelled.contains_key(&node(2)));
@@ -98,14 +103,14 @@ fn who_was_taken_out_by_an_operator_is_remembered_until_it_joins_again() {
 }
 
 #[test]
-fn the_last_start_of_whoever_is_gone_is_remembered_until_it_joins_again() {
+fn removed_servers_incarnation_is_remembered_until_it_rejoins() {
     let start = |number| Some(Start::new(number, number));
     let known = |document: &Configuration| document.last_start(node(2));
     let joins = |number| {
         let ConfigCommand::Join { node, name, addresses, dissolved_from, brings, .. } =
             join(2, "n2")
         else {
-            unreachable!("it joins")
+            unreachable!("the command is a join")
         };
         let start = start(number);
         ConfigCommand::Join { node, name, addresses, start, dissolved_from, brings }
@@ -116,7 +121,7 @@ fn the_last_start_of_whoever_is_gone_is_remembered_until_it_joins_again() {
         assert_eq!(known(&without), start(5));
         let again = after(&without, &joins(7));
         assert_eq!((known(&again), again.departed.len()), (start(7), 0));
-        assert_eq!(known(&after(&without, &joins(3))), start(5), "starts only ever rise");
+        assert_eq!(known(&after(&without, &joins(3))), start(5), "the incarnation only increases");
     }
     let away = ConfigCommand::SetStatus {
         node: node(2),
@@ -125,12 +130,12 @@ fn the_last_start_of_whoever_is_gone_is_remembered_until_it_joins_again() {
         start: None,
     };
     let wiped = after(&after(&document, &away), &join(3, "n2"));
-    assert!(!wiped.servers.contains_key(&node(2)), "another bears its name");
+    assert!(!wiped.servers.contains_key(&node(2)), "another server took its name");
     assert_eq!(known(&wiped), start(5));
 }
 
 #[test]
-fn no_database_before_the_expected_servers_were_there_at_once() {
+fn no_database_is_created_before_the_expected_size_is_reached() {
     let create = ConfigCommand::create_database("demo", DatabaseId(1));
     let document = founded(2, Defaults { expect: 3, ..Defaults::default() });
     let reason = Rejection::ExpectNotMet { expected: 3, present: 2 };
@@ -144,7 +149,7 @@ fn no_database_before_the_expected_servers_were_there_at_once() {
 }
 
 #[test]
-fn a_cluster_with_databases_or_with_an_offer_out_does_not_dissolve() {
+fn cluster_with_databases_or_an_open_offer_cannot_dissolve() {
     let dissolve = ConfigCommand::Dissolve { into: ClusterId(9), addresses: vec![] };
     let create = ConfigCommand::create_database("demo", DatabaseId(1));
     let document = founded(1, Defaults::default());
@@ -154,12 +159,12 @@ fn a_cluster_with_databases_or_with_an_offer_out_does_not_dissolve() {
     let withdrawn = after(&offering, &ConfigCommand::WithdrawAbsorb { cluster: ClusterId(8) });
     let gone = after(&withdrawn, &dissolve);
     let ended = Rejection::Dissolved { into: ClusterId(9) };
-    assert_eq!(refused(&gone, &create), ended, "from its append none can be made");
+    assert_eq!(refused(&gone, &create), ended, "a dissolved cluster creates no database");
     assert_eq!(refused(&gone, &join(5, "n5")), ended);
 }
 
 #[test]
-fn an_absorption_that_is_done_is_neither_withdrawn_nor_offered_again() {
+fn completed_absorption_is_neither_withdrawn_nor_offered_again() {
     let other = ClusterId(8);
     let document = founded(1, Defaults::default());
     let document = after(&document, &ConfigCommand::Absorbed { cluster: other });
@@ -173,7 +178,7 @@ fn an_absorption_that_is_done_is_neither_withdrawn_nor_offered_again() {
 }
 
 #[test]
-fn a_joiner_from_a_dissolved_cluster_proves_that_it_has_dissolved() {
+fn join_from_a_dissolved_cluster_completes_the_absorption() {
     let other = ClusterId(8);
     let document = founded(1, Defaults::default());
     let document = after(&document, &ConfigCommand::Absorb { cluster: other });
@@ -185,7 +190,7 @@ fn a_joiner_from_a_dissolved_cluster_proves_that_it_has_dissolved() {
 }
 
 #[test]
-fn an_operator_who_meant_a_name_does_not_hit_another_server() {
+fn operator_change_is_rejected_if_the_name_does_not_match() {
     let document = founded(3, Defaults::default());
     let remove = |name: &str| ConfigCommand::Operator {
         node: node(2),
@@ -197,11 +202,11 @@ fn an_operator_who_meant_a_name_does_not_hit_another_server() {
     let removed = after(&document, &remove("n2"));
     assert!(!removed.servers.contains_key(&node(2)));
     let mut again = Some(removed);
-    assert_eq!(apply(&mut again, &remove("n2")), Ok(Applied::Unchanged), "asked once more");
+    assert_eq!(apply(&mut again, &remove("n2")), Ok(Applied::Unchanged), "a retry is idempotent");
 }
 
 #[test]
-fn the_recorded_start_of_a_server_only_rises() {
+fn recorded_incarnation_only_increases() {
     let started = |number| ConfigCommand::SetStatus {
         node: node(2),
         status: ServerStatus::Online,
@@ -215,7 +220,7 @@ fn the_recorded_start_of_a_server_only_rises() {
 }
 
 #[test]
-fn recovery_leaves_one_server_under_a_new_cluster_and_remembers_the_old() {
+fn recovery_keeps_one_server_and_records_the_old_cluster() {
     let document = founded(3, Defaults::default());
     let command = ConfigCommand::Recover { cluster: ClusterId(2), survivor: node(2) };
     let recovered = after(&document, &command);
@@ -261,7 +266,7 @@ fn any_command() -> impl Strategy<Value = ConfigCommand> {
 
 proptest! {
     #[test]
-    fn names_are_unique_a_master_is_left_and_versions_rise(
+    fn names_stay_unique_a_master_remains_and_versions_increase(
         commands in proptest::collection::vec(any_command(), 0..60)
     ) {
         let defaults = Defaults { auto_remove: AutoRemove::Never, ..Defaults::default() };
@@ -284,7 +289,7 @@ proptest! {
 }
 
 #[test]
-fn absorptions_are_bounded_and_an_old_one_never_stops_a_new_one() {
+fn absorption_records_are_bounded_and_old_ones_are_evicted() {
     let mut document = founded(1, Defaults::default());
     let offer = ClusterId(5_000);
     document = after(&document, &ConfigCommand::Absorb { cluster: offer });
@@ -294,12 +299,16 @@ fn absorptions_are_bounded_and_an_old_one_never_stops_a_new_one() {
         document = after(&document, &ConfigCommand::Absorbed { cluster });
         assert!(document.absorbed.len() <= super::super::Configuration::ABSORBED_MAX);
         assert_eq!(document.absorbed.get(&cluster), Some(&Absorption::Done));
-        assert_eq!(document.absorbed.get(&offer), Some(&Absorption::Offered), "it still binds");
+        assert_eq!(
+            document.absorbed.get(&offer),
+            Some(&Absorption::Offered),
+            "an open offer is never evicted"
+        );
     }
 }
 
 #[test]
-fn a_cluster_does_not_dissolve_into_one_that_has_dissolved_into_it() {
+fn cluster_cannot_dissolve_into_one_it_has_absorbed() {
     let document = founded(1, Defaults::default());
     let document = after(&document, &ConfigCommand::Absorbed { cluster: ClusterId(77) });
     let dissolve = |into| ConfigCommand::Dissolve { into: ClusterId(into), addresses: Vec::new() };
@@ -308,10 +317,10 @@ fn a_cluster_does_not_dissolve_into_one_that_has_dissolved_into_it() {
     assert!(after(&document, &dissolve(78)).dissolved_into.is_some());
 }
 
-/// Seed 8070975: it was to be taken out, which was refused, and so it never was recorded as away: nobody
-/// could come in under its name.
+/// Regression for seed 8070975: removing the last master was rejected, so it was never recorded as
+/// away and no server could replace it.
 #[test]
-fn the_last_master_does_not_go_by_itself() {
+fn last_master_is_not_removed_automatically() {
     let document = cluster(&["a", "b"]);
     let document = after(&document, &ConfigCommand::SetRole { node: node(2), role: Role::Replica });
     assert!(!document.may_go(node(1)));

@@ -1,4 +1,4 @@
-//! Users: who may be there, and that their secrets are nowhere to be read.
+//! User management, and redaction of credential hashes.
 
 use super::super::{
     AccessToken, Applied, ConfigCommand, Configuration, PasswordHash, Rejection, TokenHash, User,
@@ -42,7 +42,7 @@ fn three() -> Configuration {
 }
 
 #[test]
-fn a_role_may_do_what_the_ones_below_it_may() {
+fn roles_are_ordered_by_privilege() {
     assert!(Reader < Writer && Writer < Admin);
 }
 
@@ -58,7 +58,7 @@ fn the_first_user_is_an_admin() {
 }
 
 #[test]
-fn a_name_is_taken_once_and_of_safe_characters() {
+fn user_names_are_unique_and_validated() {
     let document = three();
     let expected = Rejection::UserExists { name: "bob".to_owned() };
     assert_eq!(refused(&document, &add("bob", Writer)), expected);
@@ -74,7 +74,7 @@ fn a_name_is_taken_once_and_of_safe_characters() {
 }
 
 #[test]
-fn the_last_admin_stays_while_there_are_others() {
+fn last_admin_cannot_be_removed_while_other_users_exist() {
     let document = three();
     let expected = Rejection::LastAdmin { name: "ada".to_owned() };
     assert_eq!(refused(&document, &user("ada", UserChange::Drop)), expected);
@@ -89,7 +89,7 @@ fn the_last_admin_stays_while_there_are_others() {
 }
 
 #[test]
-fn the_very_last_user_may_go_and_then_there_is_none() {
+fn only_remaining_user_can_be_dropped() {
     let mut document = three();
     for name in ["bob", "eve", "ada"] {
         document = after(&document, &user(name, UserChange::Drop));
@@ -101,7 +101,7 @@ fn the_very_last_user_may_go_and_then_there_is_none() {
 }
 
 #[test]
-fn nothing_happens_to_a_user_that_is_not_there() {
+fn changes_to_an_unknown_user_are_rejected() {
     let document = three();
     let changes = [
         UserChange::Drop,
@@ -117,7 +117,7 @@ fn nothing_happens_to_a_user_that_is_not_there() {
 }
 
 #[test]
-fn a_password_is_an_argon2id_hash_or_none_at_all() {
+fn password_must_be_an_argon2id_hash() {
     let document = three();
     let set = |text: Option<PasswordHash>| user("bob", UserChange::Password(text));
     let with = after(&document, &set(hash("one")));
@@ -135,7 +135,7 @@ fn a_password_is_an_argon2id_hash_or_none_at_all() {
 }
 
 #[test]
-fn tokens_come_and_go_by_name() {
+fn tokens_are_added_and_dropped_by_name() {
     let document = after(&three(), &add_token("bob", "ci", 1));
     assert_eq!(document.users["bob"].tokens["ci"], token(1));
     let names = || ("bob".to_owned(), "ci".to_owned());
@@ -150,21 +150,21 @@ fn tokens_come_and_go_by_name() {
 }
 
 #[test]
-fn what_changes_a_user_leaves_the_others_as_they_were() {
+fn changing_a_user_leaves_the_others_unchanged() {
     let before = three();
     let changed = after(&before, &user("bob", UserChange::Role(Reader)));
     let changed = after(&changed, &add_token("bob", "ci", 1));
     for name in ["ada", "eve"] {
         assert_eq!(changed.users[name], before.users[name]);
     }
-    assert_eq!(before.users["bob"].role, Writer, "a document that somebody holds stays as it is");
+    assert_eq!(before.users["bob"].role, Writer, "an earlier version is not modified");
     let mut again = Some(changed);
     let same = apply(&mut again, &user("bob", UserChange::Role(Reader)));
     assert_eq!(same, Ok(Applied::Unchanged));
 }
 
 #[test]
-fn there_are_so_many_users_and_tokens_and_no_more() {
+fn user_and_token_counts_are_limited() {
     let mut held = Some(cluster(&["n1"]));
     for number in 0..Configuration::USERS_MAX {
         apply(&mut held, &add(&format!("u{number}"), Admin)).unwrap();
@@ -182,7 +182,7 @@ fn there_are_so_many_users_and_tokens_and_no_more() {
 }
 
 #[test]
-fn all_users_that_there_may_be_leave_most_of_the_document_to_databases() {
+fn maximum_users_take_under_a_quarter_of_the_config() {
     let long = |number: usize| format!("{number:0>64}");
     let mut document = cluster(&["n1"]);
     let before = document.encoded_bytes();
@@ -215,7 +215,7 @@ fn no_hash_is_ever_printed() {
 }
 
 #[test]
-fn users_outlive_a_recovery_and_travel_with_the_document() {
+fn users_survive_recovery_and_serialization() {
     let document = after(&three(), &add_token("bob", "ci", 1));
     let (cluster, survivor) = (ClusterId(9), NodeId(1));
     let recovered = after(&document, &ConfigCommand::Recover { cluster, survivor });

@@ -1,3 +1,5 @@
+//! Tests of donor selection.
+
 use super::*;
 
 fn donor(node: u128, owns: bool, rested: Option<Time>) -> Donor {
@@ -14,7 +16,7 @@ fn donor(node: u128, owns: bool, rested: Option<Time>) -> Donor {
     }
 }
 
-/// One that an operator has put out of use.
+/// A donor whose copy an operator has set `OFFLINE`.
 fn out_of_use(node: u128, rested: Option<Time>) -> Donor {
     Donor { online: false, offline: true, ..donor(node, false, rested) }
 }
@@ -32,8 +34,8 @@ fn chosen(donors: &[Donor]) -> u128 {
 }
 
 #[test]
-fn everybody_is_asked_in_turn_where_many_refuse() {
-    // Whoever refused may be asked again by now: not before the owner was asked once.
+fn every_donor_is_tried_when_many_refuse() {
+    // A donor whose backoff has ended is retried only after the owner has been tried.
     let owner = donor(3, true, None);
     assert_eq!(chosen(&[donor(1, false, None), donor(2, false, rested(4)), owner]), 1);
     assert_eq!(chosen(&[donor(1, false, rested(5)), donor(2, false, rested(4)), owner]), 3);
@@ -42,11 +44,11 @@ fn everybody_is_asked_in_turn_where_many_refuse() {
 }
 
 #[test]
-fn what_is_out_of_use_is_asked_when_all_that_is_in_use_has_refused_and_not_before() {
+fn offline_donor_is_tried_only_after_all_online_ones() {
     let (one, other) = (donor(1, false, rested(5)), donor(2, false, rested(4)));
     assert_eq!(chosen(&[out_of_use(4, None), one, donor(2, false, None)]), 2);
     assert_eq!(chosen(&[out_of_use(4, None), one, donor(3, true, None)]), 3);
-    // Those that refused may be asked again by now: there are so many that some always may.
+    // With many donors some backoff has always ended, which must not starve the offline one.
     assert_eq!(chosen(&[out_of_use(4, None), one, other]), 4);
     assert_eq!(chosen(&[out_of_use(4, rested(6)), one, other]), 2);
     assert_eq!(chosen(&[out_of_use(4, rested(3)), one, other]), 4);

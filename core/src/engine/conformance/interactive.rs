@@ -1,4 +1,4 @@
-//! What every engine promises of interactive transactions.
+//! Engine conformance cases for interactive transactions.
 
 use super::{
     Bench, Case, add, all, at, content, create, done, execute, filled, insert, misused, one, rows,
@@ -11,17 +11,20 @@ use crate::engine::{
 
 pub(super) fn cases<B: Bench>() -> Vec<Case<B>> {
     vec![
-        ("a step sees those before it, and nobody else does", steps::<B>),
-        ("of an interactive transaction only the failing statement is undone", one_undone::<B>),
-        ("who applies an interactive transaction ends in the same content", applied::<B>),
-        ("an interactive transaction that is rolled back leaves nothing", rolled_back::<B>),
-        ("one that changes nothing leaves nothing open", nothing_open::<B>),
-        ("a statement can undo an interactive transaction as a whole", lost::<B>),
-        ("no other call comes into an interactive transaction", alone::<B>),
-        ("what an interactive transaction may take is for all of it", bounded::<B>),
-        ("a caretaker inserts nothing in steps either", caretaker::<B>),
-        ("a restart forgets an interactive transaction", restarted::<B>),
-        ("tables come and go within an interactive transaction", tables::<B>),
+        ("a step's changes are visible only to later steps", steps::<B>),
+        ("only the failed statement of an interactive transaction is rolled back", one_undone::<B>),
+        ("applying an interactive transaction produces the same content", applied::<B>),
+        ("rollback of an interactive transaction leaves no trace", rolled_back::<B>),
+        ("an interactive transaction without changes leaves nothing open", nothing_open::<B>),
+        (
+            "a statement can roll back the whole interactive transaction",
+            statement_can_abort_transaction::<B>,
+        ),
+        ("no other call is allowed during an interactive transaction", alone::<B>),
+        ("limits apply to the whole interactive transaction", bounded::<B>),
+        ("a caretaker cannot insert in an interactive transaction", caretaker::<B>),
+        ("a restart discards an interactive transaction", restarted::<B>),
+        ("an interactive transaction can create and drop tables", tables::<B>),
     ]
 }
 
@@ -29,7 +32,7 @@ fn begin(copy: &mut impl Engine) {
     done(copy.begin(&SqlLimits::default()));
 }
 
-/// A step that works.
+/// Runs a step that must succeed.
 #[track_caller]
 fn step(copy: &mut impl Engine, statements: &Transaction) -> Stepped {
     let stepped = done(copy.step(statements));
@@ -37,7 +40,8 @@ fn step(copy: &mut impl Engine, statements: &Transaction) -> Stepped {
     stepped
 }
 
-/// A step of which `ran` statements ran.
+/// Runs a step that must fail after `ran` statements. Returns the error and whether the transaction
+/// was lost.
 #[track_caller]
 fn failing(copy: &mut impl Engine, statements: &Transaction, ran: usize) -> (SqlError, bool) {
     let stepped = done(copy.step(statements));
@@ -47,11 +51,11 @@ fn failing(copy: &mut impl Engine, statements: &Transaction, ran: usize) -> (Sql
             assert_eq!(error.statement, ran);
             (error, stepped.lost)
         }
-        None => panic!("it worked: {stepped:?}"),
+        None => panic!("the step succeeded unexpectedly: {stepped:?}"),
     }
 }
 
-/// The end of an interactive transaction that has changed something, as the entry at `index`.
+/// Finishes the interactive transaction and commits it as the entry at `index`.
 fn finish(copy: &mut impl Engine, index: u64) -> Effect {
     let Executed { outcomes, effects } = done(copy.finish());
     assert_eq!(outcomes, [Ok(Vec::new())]);
@@ -77,7 +81,7 @@ fn steps<B: Bench>(bench: &mut B) {
     assert_eq!(seen(&stepped), [10, 20, 31].map(Value::Integer));
     assert_eq!(content(bench, &mut copy), [(1, 10), (2, 20)]);
     assert_eq!(done(copy.content_hash()), hash);
-    // What is committed may become durable meanwhile.
+    // Earlier commits can be synced while the transaction is open.
     assert_eq!(done(copy.sync()), at(3));
     step(&mut copy, &Transaction::default());
     finish(&mut copy, 4);
@@ -96,7 +100,7 @@ fn one_undone<B: Bench>(bench: &mut B) {
     let (error, lost) = failing(&mut copy, &one("SELECT v FROM nowhere", &[]), 0);
     assert_eq!((error.kind, lost), (SqlErrorKind::Statement, false));
     let changed = step(&mut copy, &add(1, 5));
-    assert_eq!(changed.rows[0].last_insert_rowid, None, "what failed has inserted nothing");
+    assert_eq!(changed.rows[0].last_insert_rowid, None, "failed inserts must not set the rowid");
     let effect = finish(&mut copy, 4);
     assert_eq!(content(bench, &mut copy), [(1, 15), (2, 20), (3, 30)]);
     let (mut other, _) = filled(bench);
@@ -131,7 +135,7 @@ fn rolled_back<B: Bench>(bench: &mut B) {
     misused(copy.step(&all()));
     misused(copy.finish());
     misused(copy.commit(at(4), &[]));
-    // One that is finished and not committed, too.
+    // A finished but uncommitted transaction can also be rolled back.
     begin(&mut copy);
     step(&mut copy, &add(1, 5));
     assert!(!done(copy.finish()).effects.is_empty());
@@ -154,7 +158,7 @@ fn nothing_open<B: Bench>(bench: &mut B) {
     write(&mut copy, 4, insert(3, 30));
 }
 
-fn lost<B: Bench>(bench: &mut B) {
+fn statement_can_abort_transaction<B: Bench>(bench: &mut B) {
     let (mut copy, _) = filled(bench);
     let hash = done(copy.content_hash());
     begin(&mut copy);
@@ -206,7 +210,7 @@ fn bounded<B: Bench>(bench: &mut B) {
     step(&mut copy, &large(4));
     let (error, lost) = failing(&mut copy, &large(5), 0);
     assert_eq!((error.kind, lost), (SqlErrorKind::TooLarge, false));
-    // Each answer travels alone, and what one of them was refused for takes nothing from the next.
+    // The result limit applies per step, so a rejected result does not count against the next step.
     let thrice =
         Transaction { statements: [all().statements, all().statements, all().statements].concat() };
     let (error, lost) = failing(&mut copy, &thrice, 2);

@@ -1,4 +1,4 @@
-//! Interactive transactions in memory.
+//! Interactive transactions of the in-memory engine.
 
 use bytes::Bytes;
 
@@ -8,14 +8,14 @@ use crate::engine::{
     Value,
 };
 
-/// What a value in a result counts besides its content.
+/// Fixed overhead counted for each value in a result.
 const VALUE_BYTES: usize = 16;
 
-/// One that is open.
+/// The state of an open interactive transaction.
 #[derive(Clone, Debug)]
 pub(super) struct Interactive {
     limits: SqlLimits,
-    /// Of the results of this call.
+    /// Remaining result budget of the current step, in bytes.
     results_left: usize,
 }
 
@@ -72,11 +72,11 @@ impl Memory {
         let rights = interactive.limits.rights;
         let rows = sql::run_one(&mut self.tables, (number, statement), rights, changes)?;
         if encode(changes).len() > interactive.limits.effect_bytes {
-            return Err(too_large("the effects are larger than an entry may be"));
+            return Err(too_large("the effects exceed the size limit of a log entry"));
         }
         let left = interactive.results_left.checked_sub(bytes_of(&rows));
         interactive.results_left =
-            left.ok_or_else(|| too_large("the results are larger than allowed"))?;
+            left.ok_or_else(|| too_large("the results exceed the size limit"))?;
         Ok(rows)
     }
 

@@ -1,4 +1,4 @@
-//! The statements that the engine in memory knows.
+//! The parser and executor for the in-memory engine's SQL subset.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use crate::engine::{
     Column, Outcome, Rights, Rows, SqlError, SqlErrorKind, Statement, Transaction, Value,
 };
 
-/// Runs one transaction; `changes` gets what it changed, also if it fails.
+/// Runs one transaction and records its changes in `changes`, even if it fails.
 pub(super) fn run(
     tables: &mut Tables,
     transaction: &Transaction,
@@ -18,7 +18,7 @@ pub(super) fn run(
     each.map(|(number, statement)| run_one(tables, (number, statement), rights, changes)).collect()
 }
 
-/// Runs one statement, the `number`th of its transaction.
+/// Runs one statement. `number` is its index in the transaction.
 pub(super) fn run_one(
     tables: &mut Tables,
     (number, statement): (usize, &Statement),
@@ -28,7 +28,7 @@ pub(super) fn run_one(
     let inserts = words(&statement.sql).first().is_some_and(|word| word == "insert");
     let done = match rights {
         Rights::Caretaker if inserts => {
-            let message = "only the owner of the shard inserts".to_owned();
+            let message = "only the shard's owner may insert rows".to_owned();
             Err((SqlErrorKind::OwnerOnly, 0, message))
         }
         Rights::Owner | Rights::Caretaker => step(tables, statement, changes),
@@ -36,7 +36,7 @@ pub(super) fn run_one(
     done.map_err(|(kind, code, message)| SqlError { kind, code, message, statement: number })
 }
 
-/// Whether the statement undoes the whole transaction if it violates a constraint.
+/// Whether a constraint violation in this statement rolls back the whole transaction.
 pub(super) fn rolls_back(sql: &str) -> bool {
     let words = words(sql);
     let first: Vec<&str> = words.iter().take(3).map(String::as_str).collect();
@@ -187,7 +187,7 @@ fn columns(names: &[&str]) -> Vec<Column> {
     names.iter().map(|name| Column { name: (*name).to_owned(), decltype: None }).collect()
 }
 
-/// Words and signs, in lower case.
+/// Splits `sql` into lowercase words and punctuation.
 fn words(sql: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word = String::new();

@@ -1,3 +1,5 @@
+//! Tests of the in-memory engine.
+
 use super::*;
 use crate::engine::{Statement, conformance};
 use crate::ids::{Index, Term};
@@ -30,7 +32,7 @@ fn with_table() -> Memory {
 }
 
 #[test]
-fn a_power_failure_leaves_what_was_synced_and_a_prefix_of_the_commits_since() {
+fn power_failure_keeps_synced_data_and_a_prefix_of_later_commits() {
     let mut copy = with_table();
     copy.sync().unwrap();
     let mut hashes = vec![copy.content_hash().unwrap()];
@@ -45,11 +47,11 @@ fn a_power_failure_leaves_what_was_synced_and_a_prefix_of_the_commits_since() {
         assert_eq!(failed.table("t").len(), kept);
     }
     copy.kill();
-    assert_eq!(copy.table("t").len(), 4, "the system's memory outlives the process");
+    assert_eq!(copy.table("t").len(), 4, "a process crash keeps unsynced commits");
 }
 
 #[test]
-fn who_reads_does_not_see_what_is_open_and_what_failed_leaves_nothing() {
+fn readers_see_neither_open_nor_failed_transactions() {
     let mut copy = with_table();
     let hash = copy.content_hash().unwrap();
     let twice = Transaction { statements: [insert(1).statements, insert(1).statements].concat() };
@@ -65,7 +67,7 @@ fn who_reads_does_not_see_what_is_open_and_what_failed_leaves_nothing() {
 }
 
 #[test]
-fn copies_that_execute_and_copies_that_apply_end_in_the_same_content() {
+fn apply_and_execute_produce_the_same_content() {
     let (mut one, mut other) = (with_table(), with_table());
     let statements = [
         insert(1),
@@ -84,7 +86,7 @@ fn copies_that_execute_and_copies_that_apply_end_in_the_same_content() {
 }
 
 #[test]
-fn effects_that_do_not_fit_leave_the_copy_as_it_was() {
+fn conflicting_effects_are_rejected() {
     let (mut one, mut other) = (with_table(), with_table());
     let first = write(&mut one, 2, insert(1));
     write(&mut other, 2, insert(3));
@@ -93,14 +95,14 @@ fn effects_that_do_not_fit_leave_the_copy_as_it_was() {
     let both = [Effect { at: at(3), effects: first }, Effect { at: at(4), effects }];
     assert_eq!(other.apply(&both[..1], &[]), Ok(()));
     let clash = other.clone().apply(&both[..1], &[]);
-    assert_eq!(clash, Ok(()), "what is behind the position is passed over");
+    assert_eq!(clash, Ok(()), "an entry at or before the position is skipped");
     let mut third = with_table();
     assert!(matches!(third.apply(&both[1..], &[]), Err(Fault::Conflict { .. })));
     assert_ne!(other.content_hash(), hash);
 }
 
 #[test]
-fn a_comparison_that_does_not_hold_changes_nothing() {
+fn failed_compare_and_swap_changes_nothing() {
     let mut copy = with_table();
     write(&mut copy, 2, insert(1));
     let swap = sql("UPDATE t SET v = ? WHERE k = ? AND v = ?", &[3, 1, 2]);
@@ -110,22 +112,22 @@ fn a_comparison_that_does_not_hold_changes_nothing() {
 }
 
 #[test]
-fn a_file_holds_what_is_committed_and_a_copy_made_from_it_is_equal() {
+fn file_round_trip_preserves_committed_content() {
     let mut copy = with_table();
     write(&mut copy, 2, insert(1));
     let hash = copy.content_hash();
     copy.execute(&[insert(2)], &SqlLimits::default()).unwrap();
-    let mut made = Memory::from_file(&copy.to_file()).expect("its own file");
+    let mut made = Memory::from_file(&copy.to_file()).expect("the file is valid");
     assert_eq!(made.content_hash(), hash);
     made.lose_power();
-    assert_eq!(made.content_hash(), hash, "it is durable");
+    assert_eq!(made.content_hash(), hash, "a loaded copy is durable");
     let mut file = copy.to_file();
     file.push(0);
     assert!(Memory::from_file(&file).is_none());
 }
 
 #[test]
-fn it_keeps_what_every_engine_promises() {
+fn passes_the_conformance_suite() {
     for (promise, case) in conformance::cases() {
         println!("{promise}");
         case(&mut InMemory);

@@ -41,7 +41,7 @@ pub(super) use self::resolver::{MergePlan, Resolver};
 /// Why a merge that an operator requested did not happen. No database was archived.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum MergeError {
-    /// The target cannot be asked.
+    /// The target cluster or its coordinator is unreachable.
     #[error(
         "the other cluster is unreachable, has no quorum, or is excluded by the default cluster \
          password; check `quorate status` on both sides"
@@ -56,10 +56,10 @@ pub enum MergeError {
     /// A server does not speak [`Protocol::MERGE`].
     #[error("a server runs an older release; upgrade both clusters and try again")]
     OlderRelease,
-    /// Both clusters were told to give way.
+    /// An operator requested the merge on both sides.
     #[error("the other cluster is being merged into this one; run the command on one side only")]
     Opposed,
-    /// The database ids that the request was bound to have changed.
+    /// The conflicting databases changed after the request was accepted.
     #[error("a conflicting database was created or dropped meanwhile; check both and try again")]
     DatabasesChanged,
     /// One of the clusters refused a step.

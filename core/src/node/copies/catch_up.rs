@@ -8,25 +8,25 @@ use crate::copies::{CopyReport, CopyState};
 use crate::ids::{Index, LogId, NodeId, Term};
 use crate::time::Time;
 
-/// A copy that gets within so long to what was committed when it set out has caught up.
+/// A copy has caught up if it completes a catch-up round within this time.
 const ROUND: Duration = Duration::from_secs(1);
-/// It has no more rounds than this: it applies no faster than others write.
+/// After this many rounds a copy counts as caught up, even if it applies no faster than the leader
+/// writes.
 const ROUNDS_MAX: u32 = 10;
 
-/// What was committed in this term when a round of catching up began.
+/// One round of catching up: the copy must apply the leader's commit index as of the round's start.
 #[derive(Clone, Copy, Debug)]
 struct Round {
     term: Term,
     commit: Index,
     since: Time,
-    /// How many there were before it.
     earlier: u32,
 }
 
 /// The current catch-up round of each copy in the shards that this node leads.
 #[derive(Default, Debug)]
 pub(in crate::node) struct CatchUpRounds {
-    /// As the leader of a log: what a copy that is not online has to hold before it is.
+    /// On a shard's leader: the current catch-up round of each copy that is not online.
     goals: BTreeMap<(LogId, NodeId), Round>,
 }
 
@@ -39,9 +39,11 @@ impl CatchUpRounds {
         self.goals.retain(|(of, _), _| *of != log);
     }
 
-    /// Whether a copy is whole and holds what was committed a moment ago. One that took longer to get there
-    /// has more to apply by now, which whoever became the owner with it would do first: it has another round,
-    /// as in Ongaro's thesis, section 4.2.1. One that never gets closer comes online all the same.
+    /// Whether a copy is healthy and completed its catch-up round quickly.
+    ///
+    /// After a slow round the copy has a new backlog, which it would have to apply first if it
+    /// became the owner, so it starts another round (Ongaro's thesis, section 4.2.1). After
+    /// `ROUNDS_MAX` rounds it comes online regardless.
     pub(in crate::node) fn holds_goal(
         &mut self,
         now: Time,
@@ -63,7 +65,8 @@ impl CatchUpRounds {
         soon
     }
 
-    /// A copy that is not online: what is committed now is what it has to hold before it is.
+    /// Starts the first catch-up round of a copy that is not online, or clears the round of one
+    /// that is.
     pub(in crate::node) fn set_goal(
         &mut self,
         now: Time,
@@ -75,7 +78,7 @@ impl CatchUpRounds {
             self.goals.remove(&(log, node));
             return;
         }
-        // Of an earlier office it says nothing: others may have committed more since.
+        // A round from an earlier term is void: other leaders may have committed more since.
         let first = Round { term, commit, since: now, earlier: 0 };
         let round = self.goals.entry((log, node)).or_insert(first);
         if round.term != term {

@@ -12,7 +12,7 @@ use crate::node::shards::Shards;
 use crate::raft::Snapshot;
 use crate::time::Time;
 
-/// Snapshots of this node's copies at one time.
+/// The maximum number of concurrent snapshot exports.
 const OUTGOING_MAX: usize = 4;
 
 /// The files that peers are fetching from this node.
@@ -80,7 +80,7 @@ impl Exports {
         self.give(cx, log, user, suits, of_copy);
     }
 
-    /// Somebody wants a file that was handed to this node.
+    /// Handles a peer's request for a file that was uploaded to this node for a restore.
     pub(super) fn on_ask_upload(
         &mut self,
         cx: &mut Context<'_>,
@@ -94,7 +94,7 @@ impl Exports {
         self.give(cx, log, user, suits, of_upload);
     }
 
-    /// Lets somebody have what another has asked for already, or else something new.
+    /// Serves a transfer from a suitable existing export, or creates a new export.
     fn give(
         &mut self,
         cx: &mut Context<'_>,
@@ -134,8 +134,9 @@ impl Exports {
         }
     }
 
-    /// Keeps what a peer will lack, and the file that it fetches; it asks again long before the
-    /// time is up. If that is gone already, the peer will find out, and begin anew.
+    /// Retains the log after `after`, and the export that `from` is fetching. The peer renews the
+    /// hold well before it expires. If the data is already gone, the peer notices and restarts the
+    /// transfer.
     pub(super) fn on_hold(
         &mut self,
         now: Time,
@@ -154,7 +155,7 @@ impl Exports {
         }
     }
 
-    /// Whether somebody fetches the copy of this shard from here.
+    /// Whether this node is sending a snapshot of the shard.
     pub(in crate::node) fn gives_copy(&self, log: LogId) -> bool {
         self.outgoing.values().any(|(of, machine)| *of == log && !machine.is_over())
     }
@@ -176,7 +177,7 @@ impl Exports {
             CopyAnswer::Exported { export, at, bytes } => {
                 let base = shards.all.get(&log).and_then(|held| held.base_at(at));
                 if let Some((_, machine)) = self.outgoing.get_mut(&export) {
-                    // A file that was handed to the node has no place in the log yet.
+                    // An uploaded file has no log position yet.
                     let base = if machine.is_upload() { Some(Snapshot::default()) } else { base };
                     machine.on_made(base, at, bytes);
                 }
@@ -193,8 +194,8 @@ impl Exports {
         }
     }
 
-    /// The live copy could not be given, for its file is damaged. Whoever does not read it would not find
-    /// out, and go on calling it whole.
+    /// Marks the live copy as corrupt after its export failed. Otherwise it would be reported as
+    /// healthy until a query hits the corrupt page.
     fn distrust_given(&mut self, shards: &mut Shards, log: LogId, export: u64, fault: Fault) {
         let live = self.outgoing.get(&export).and_then(|(_, machine)| machine.live());
         if live.is_some()

@@ -1,4 +1,5 @@
-//! Full copies on their way to this node and from it, and what is said of copies.
+//! Snapshot transfers to and from this node, catch-up tracking, and the reports that servers
+//! exchange about their copies.
 
 mod catch_up;
 mod donor;
@@ -22,11 +23,11 @@ use crate::ids::{Index, LogId, NodeId};
 use crate::time::Time;
 use crate::wire::Request;
 
-/// How often the owner is asked to keep its log, and it keeps it for five times as long; the donor
-/// hears by it that its file is still needed.
+/// The interval between `Hold` messages, which keep peers from compacting their logs for five
+/// intervals and tell the donor that its file is still needed.
 pub(super) const HOLD: Duration = Duration::from_secs(1);
 
-/// Full copies, and what is known of copies.
+/// The state of snapshot transfers and the latest reports about all copies.
 #[derive(Default, Debug)]
 pub(super) struct Copies {
     pub receiver: Receiver,
@@ -40,13 +41,13 @@ impl Copies {
         self.receiver.next().into_iter().chain(self.exports.next()).min()
     }
 
-    /// What is known of the copies of servers that are gone is of no use any more.
+    /// Drops the state about nodes that are no longer servers.
     pub(super) fn keep_servers(&mut self, is_server: impl Fn(&NodeId) -> bool) {
         self.reports.keep_servers(&is_server);
         self.rounds.keep_servers(is_server);
     }
 
-    /// What is known of all copies whose state is `wanted`, this node's own included.
+    /// The reports of all copies, including local ones, whose state matches `wanted`.
     pub(super) fn known_copies(
         &self,
         cx: &View<'_>,
@@ -78,7 +79,8 @@ impl Copies {
         }
     }
 
-    /// What a copy has become, if that is less than what the document says of it.
+    /// The status that a copy should be downgraded to, if its report is worse than its recorded
+    /// status.
     pub(super) fn worse_status(
         &self,
         cx: &View<'_>,
@@ -95,7 +97,7 @@ impl Copies {
         (status != worse && status.may_become(worse)).then_some(worse)
     }
 
-    /// A peer that has just come hears of all of them, and may be the donor that is missing.
+    /// Sends all reports to a newly connected peer, and checks soon whether it can be a donor.
     pub(super) fn tell_peer_of_copies(
         &mut self,
         cx: &mut Context<'_>,
@@ -106,7 +108,7 @@ impl Copies {
         self.reports.send_all(cx, shards, peer);
     }
 
-    /// The database of a log was dropped: nothing of it is sent or received any more.
+    /// Cancels all transfers of a dropped shard and forgets its state.
     pub(super) fn drop_copies(&mut self, cx: &mut Context<'_>, shards: &mut Shards, log: LogId) {
         self.receiver.stop_transfer(cx, shards, log);
         self.exports.close_exports(cx, shards, log);
@@ -117,7 +119,7 @@ impl Copies {
 }
 
 impl Node {
-    /// Lets transfers go on, begins those that are needed, tells the others of this node's copies.
+    /// Advances transfers, starts those that are needed, and reports local copies to peers.
     pub(super) fn run_copies(&mut self) {
         if self.shards.all.is_empty() && self.copies.exports.is_empty() {
             return;
@@ -147,7 +149,8 @@ impl Node {
         self.copies.reports.tell_of_transfers(context!(self), unwhole);
     }
 
-    /// A message about a full copy. Only servers of the cluster get any, and who votes on its log.
+    /// Handles a transfer message. Only the current donor, servers of the cluster and voters of the
+    /// log may send one.
     pub(super) fn on_copy_message(&mut self, from: NodeId, log: LogId, message: CopyMessage) {
         let now = self.now;
         let (cx, shards) = (context!(self), &mut self.shards);
@@ -187,7 +190,7 @@ impl Node {
         }
     }
 
-    /// Sees to it that this node's copies of a database come to hold everything.
+    /// Handles [`super::Command::Sync`].
     pub(super) fn sync_copies(
         &mut self,
         database: &str,
@@ -223,7 +226,7 @@ impl Node {
         Ok(started)
     }
 
-    /// The files have answered.
+    /// Dispatches the result of a file operation.
     pub(super) fn on_copy_answer(&mut self, log: LogId, answer: CopyAnswer) {
         let now = self.now;
         match answer {
@@ -255,17 +258,20 @@ impl Node {
         }
     }
 
-    /// The copy of a shard differs from the others: it is to be replaced.
+    /// Marks the local copy as diverged, so that it is replaced.
     #[cfg(test)]
     pub(crate) fn distrust_copy(&mut self, log: LogId) {
         if let Some(held) = self.shards.touch(log) {
             let at = held.position();
-            held.distrust(crate::engine::Fault::Conflict { at, reason: "it differs".to_owned() });
+            held.distrust(crate::engine::Fault::Conflict {
+                at,
+                reason: "the copy has diverged".to_owned(),
+            });
         }
     }
 
-    /// Tells every peer of those copies of which there is news, and of all from time to time: a report
-    /// is lost with its link, or comes before the document that says what it is about.
+    /// Sends changed reports to all peers, and all reports periodically. A report can be lost with
+    /// its link, or arrive before the configuration that lists its shard.
     fn tell_of_copies(&mut self) {
         let Some(cluster) = self.identity.known_cluster() else { return };
         let Copies { receiver, reports, .. } = &mut self.copies;
@@ -276,7 +282,7 @@ impl Node {
         reports::send_reports(context!(self), &self.shards, cluster, &news, None);
     }
 
-    /// Who should own these shards rests on whose copies are at work.
+    /// Recomputes the preferred owner of shards where a copy became busy or stopped being busy.
     fn notice_busy(&mut self, turned: &[LogId]) {
         match turned {
             [] => {}
@@ -296,7 +302,7 @@ impl Node {
         let status_of = |shard: ShardRef<'_>| shard.shard.copies.get(&from).copied();
         let spoken_of = |log: LogId| document.shard_of(log).map(|shard| (log, status_of(shard)));
         let all = || document.shards().map(|shard| (shard.shard.log, status_of(shard)));
-        // Mostly there is news of one: then it is sought. Many are found by way of all.
+        // Usually there is a single report, which needs no index of all shards.
         let known: BTreeMap<LogId, Option<CopyStatus>> = match copies.as_slice() {
             [(log, _)] => spoken_of(*log).into_iter().collect(),
             _ => all().collect(),
@@ -304,17 +310,17 @@ impl Node {
         let (mut asked, mut turned) = (Vec::new(), Vec::new());
         for (log, report) in copies {
             if !is_server && report.state != CopyState::Whole {
-                // Who is out gets no copy, but may have the last one.
+                // A removed server gets no snapshot, so it matters only as a possible donor.
                 self.copies.reports.remove(log, from);
                 continue;
             }
             if let Some(status) = known.get(&log) {
                 if report.state == CopyState::Whole && *status != Some(CopyStatus::Online) {
-                    // It may be what the leader of its log waits for.
+                    // The leader may be waiting for this report to mark the copy online.
                     self.shards.hurry_duties(self.now);
                 }
                 if report.applied == Index::ZERO && report.state != CopyState::Opening {
-                    // It has just been given its place: what others hold it has not heard yet.
+                    // The sender's copy is new, so it has not received this node's report yet.
                     let own = self.copies.receiver.own_report(self.now, &self.shards, log);
                     let own = own.filter(|own| own.applied > Index::ZERO);
                     asked.extend(own.map(|own| (log, own)));

@@ -23,26 +23,25 @@ use crate::node::{Event, Output, OwnCopy, SyncStart};
 use crate::raft::Snapshot;
 use crate::time::Time;
 
-/// How often copies are looked at, and the others told of them.
+/// The interval for checking copies and reporting changes to peers.
 const LOOK: Duration = Duration::from_millis(200);
-/// So long is waited for more peers when one has come, before copies are looked at.
+/// After a peer connects, how long to wait for more peers before choosing a donor.
 const ARRIVALS: Duration = Duration::from_millis(50);
-/// For so long a copy that holds nothing waits to hear what others hold; then the log will do.
+/// How long an empty copy waits for peers' reports before it falls back to replaying the log.
 const HEARSAY: Duration = Duration::from_secs(1);
-/// In so long a server that is back has heard whether the others' logs bring it up.
+/// How long a partly received snapshot is kept while it is unknown whether a delta sync suffices.
 const HEARD: Duration = Duration::from_secs(10);
-/// Transfers to this node at one time.
+/// The maximum number of concurrent inbound transfers.
 const INCOMING_MAX: usize = 4;
-/// Servers that find their copies damaged at the same time give them up so long one after the other.
+/// The delay between servers discarding copies that they found corrupt at the same time.
 const GIVEN_UP_APART: Duration = Duration::from_secs(2);
-/// A donor that failed is not asked again for so long.
+/// The backoff for a donor that failed.
 const DONOR_REST: Duration = Duration::from_secs(5);
-/// One that is only not ready yet is asked again after this.
+/// The backoff for a donor that refused because it is not ready.
 const DONOR_REFUSED: Duration = Duration::from_millis(500);
-/// After this node's own files failed, nothing is received for so long.
+/// The backoff after a local file error.
 const FILES_REST: Duration = Duration::from_secs(5);
 
-/// A transfer to this node.
 #[derive(Debug)]
 struct Receiving {
     machine: Incoming,
@@ -50,12 +49,12 @@ struct Receiving {
     held: Option<Time>,
 }
 
-/// A copy that holds nothing.
+/// A new, empty copy that is waiting for a snapshot.
 #[derive(Debug)]
 struct Blank {
     since: Time,
-    /// Who could not give it a whole one. An entry need not have content: a log may be long, and the
-    /// copies that follow it hold nothing. So nobody is asked for ever.
+    /// Donors that could not provide a snapshot. They are not tried again: a long log may consist
+    /// only of entries without data, in which case no donor ever has one.
     asked: BTreeSet<NodeId>,
 }
 
@@ -63,19 +62,18 @@ struct Blank {
 #[derive(Default, Debug)]
 pub(in crate::node) struct Receiver {
     incoming: BTreeMap<LogId, Receiving>,
-    /// Donors that failed since the copy is needed, and until when they are left alone.
+    /// Donors that failed since the snapshot became necessary, and when each backoff ends.
     rests: BTreeMap<(LogId, NodeId), Time>,
-    /// Logs whose files failed here, and until when they are left alone.
+    /// Shards with a local file error: when the backoff ends, and the error.
     waits: BTreeMap<LogId, (Time, String)>,
-    /// Copies that hold nothing and wait to be fetched whole.
     blank: BTreeMap<LogId, Blank>,
-    /// Copies in order that an operator wants replaced by another's.
+    /// Operator requests to replace healthy copies.
     orders: Orders,
-    /// Copies that have just come whole, and what they still have to apply, once they are open: the
-    /// others are waiting to hear of both.
+    /// Copies just installed from a snapshot, with the commit index to reach once they are open.
+    /// Opening and reaching that index are both reported without delay.
     arrived: BTreeMap<LogId, Option<Index>>,
-    /// The live generation when the files of a copy were last put in order; where that has failed, or has
-    /// left what was received of another copy, also when it is done again.
+    /// The live generation at each copy's last file cleanup, and when to repeat the cleanup if it
+    /// failed or kept a partly received snapshot.
     tidy: BTreeMap<LogId, (Generation, Option<Time>)>,
     next: Time,
 }
@@ -96,7 +94,7 @@ impl Receiver {
     }
 
     pub(super) fn on_peer_connected(&mut self, now: Time) {
-        // Others may follow at once: of several donors the first to be reached need not be the best.
+        // More peers may connect in a moment, and the first is not necessarily the best donor.
         self.next = self.next.min(now + ARRIVALS);
     }
 
@@ -136,22 +134,22 @@ impl Receiver {
         self.tidy.remove(&log);
     }
 
-    /// Whether anything has come of the copy that is being fetched, if one is.
+    /// Whether the inbound transfer has received any data; `None` if there is no transfer.
     fn comes(&self, log: LogId) -> Option<bool> {
         self.incoming.get(&log).map(|receiving| receiving.machine.progress().done > 0)
     }
 
-    /// Whether no copy of this shard can be taken for now, whoever gives it.
+    /// Whether a local limit or backoff prevents starting a transfer from any donor.
     fn has_to_wait(&self, log: LogId) -> bool {
         self.incoming.len() >= INCOMING_MAX || self.waits.contains_key(&log)
     }
 
-    /// What lies beside the live copy is put away once more.
+    /// Schedules another cleanup of the shard's obsolete files.
     fn put_in_order_again(&mut self, log: LogId) {
         self.tidy.remove(&log);
     }
 
-    /// What this node says of a copy of its own.
+    /// Builds the report about a local copy.
     pub(super) fn own_report(&self, now: Time, shards: &Shards, log: LogId) -> Option<CopyReport> {
         let held = shards.all.get(&log)?;
         let state = match (self.incoming.get(&log), held.lack()) {
@@ -167,7 +165,7 @@ impl Receiver {
         Some(CopyReport { applied: held.applied(), state })
     }
 
-    /// What this node says of its own copies to those who ask it.
+    /// The generation and resync status of each local copy.
     pub(in crate::node) fn own_copies(&self, shards: &Shards) -> BTreeMap<LogId, OwnCopy> {
         let own = shards.all.iter().map(|(log, held)| {
             let order = self.orders.of(*log);
@@ -176,7 +174,7 @@ impl Receiver {
         own.collect()
     }
 
-    /// A copy that this node has just been given, and that holds nothing.
+    /// Marks a newly placed, empty copy as waiting for a snapshot.
     pub(in crate::node) fn await_copy(&mut self, now: Time, shards: &mut Shards, log: LogId) {
         if let Some(held) = shards.touch(log) {
             held.await_copy(true);
@@ -227,7 +225,7 @@ impl Receiver {
         }
     }
 
-    /// What has become of a copy that has just come is told at once.
+    /// Triggers an immediate report when a newly installed copy opens or catches up.
     pub(super) fn watch_arrived(&mut self, now: Time, shards: &Shards) {
         if self.arrived.is_empty() {
             return;
@@ -263,8 +261,8 @@ impl Receiver {
         let mut needing = BTreeSet::new();
         for shard in document.shards() {
             let log = shard.shard.log;
-            // Whoever has lost its place votes until its successor can, and what it votes on it must be
-            // able to hold.
+            // A removed server votes until its successor can, so it must keep a usable copy until
+            // then.
             if !member && !shards.votes_in(log, me) {
                 continue;
             }
@@ -284,9 +282,11 @@ impl Receiver {
         self.rests.retain(|(log, _), _| needing.contains(log));
     }
 
-    /// A copy that was found damaged is of use for as long as nobody else has a whole one. Others may find the
-    /// same of theirs at the same time, as after a power failure: so one gives up its copy after the other, and
-    /// hears before of whoever has done so.
+    /// Discards a corrupt copy once another server has a healthy one; until then it stays in use.
+    ///
+    /// Several servers may detect corruption at once, for example after a power failure. They
+    /// discard in order of node id with a delay, so that each sees the earlier ones' reports and
+    /// the last copy survives.
     fn look_at_damage(
         &mut self,
         cx: &View<'_>,
@@ -309,7 +309,7 @@ impl Receiver {
         }
     }
 
-    /// Whether a copy that holds nothing goes on waiting for a whole one, or takes the log.
+    /// Decides whether an empty copy keeps waiting for a snapshot or replays the log.
     fn look_at_blank(
         &mut self,
         cx: &View<'_>,
@@ -337,8 +337,8 @@ impl Receiver {
         }
     }
 
-    /// An order for a copy that nobody serves lapses. The time in which this node can take none is not
-    /// counted, nor that in which one comes.
+    /// Expires a resync request that finds no donor. Time spent receiving, or blocked locally, does
+    /// not count.
     fn look_at_order(&mut self, cx: &mut Context<'_>, shards: &Shards, log: LogId) {
         let now = cx.now;
         if !self.orders.stands(log) {
@@ -357,18 +357,18 @@ impl Receiver {
         }
     }
 
-    /// What came of the copy is of no use any more.
+    /// Fails a pending resync and schedules the deletion of its partly received data.
     fn order_failed(&mut self, log: LogId, reason: &str) {
         if self.orders.fail(log, reason) {
             self.put_in_order_again(log);
         }
     }
 
-    /// Whether this node is to have a full copy of a shard, with what in it at least.
+    /// If this node needs a snapshot of the shard, the minimum index that the snapshot must cover.
     fn needed(&self, cx: &View<'_>, shards: &Shards, shard: ShardRef<'_>) -> Option<Index> {
         let held = shards.all.get(&shard.shard.log)?;
-        // One that is part of the log is mended, also where an operator has put it out of use, or has
-        // taken its place: others may count on its vote, and the shard could not even move without.
+        // A member of the log is repaired even if it is offline or no longer placed here: the
+        // quorum may depend on its vote, and the shard could not move without it.
         let wanted = held.log().membership().contains(cx.id())
             || match *shard.shard.copies.get(&cx.id())? {
                 CopyStatus::Offline => false,
@@ -377,11 +377,11 @@ impl Receiver {
                     shard.database.settings.auto_deploy
                 }
             };
-        // One that cannot be opened is not waited for.
+        // A resync does not wait for a copy that fails to open.
         let there = held.is_open() || held.is_failing();
         let forced = self.orders.stands(shard.shard.log) && there;
-        // One that is in order gives way to none that holds less than its disk: of the entries between
-        // them this log may be the last, and none of them may have been read for long.
+        // A healthy copy is never replaced by one that is behind its durable state: this log may be
+        // the last to hold the entries in between, and they may have become unreadable unnoticed.
         let forced = forced.then(|| held.least_successor());
         let blank = (held.awaits_copy() && held.is_open()).then_some(Index(1));
         held.needs_copy().or(forced).or(blank).filter(|_| wanted && !held.log().abstains())
@@ -404,8 +404,10 @@ impl Receiver {
         let need = Need { applied: held.applied(), commit, full: Some(full) };
         let generation = held.next_generation();
         let why = held.lack().unwrap_or_else(|| match held.awaits_copy() {
-            true => "it holds nothing yet, and others hold much".to_owned(),
-            false => "an operator asked for it".to_owned(),
+            true => {
+                "the local copy is empty and a snapshot is faster than replaying the log".to_owned()
+            }
+            false => "an operator requested a full sync".to_owned(),
         });
         let SyncPlan::Full { donor, at_least } =
             plan_sync(need, &self.donors(cx, shards, reports, shard))
@@ -431,8 +433,8 @@ impl Receiver {
         let (log, me) = (shard.shard.log, cx.id());
         let owner = shards.all.get(&log).and_then(|held| held.log().leader());
         let listed = shard.shard.copies.iter().map(|(node, status)| (*node, Some(*status)));
-        // While a shard moves, those that have lost their place are the ones that hold it, even where they are
-        // no servers any more.
+        // While a shard moves, its data is on servers that are no longer placed there and may even
+        // have left the cluster.
         let leaving = reports.reports_for(log).map(|(node, _)| (node, None));
         let leaving = leaving.filter(|(node, _)| !shard.shard.copies.contains_key(node));
         let others = listed.chain(leaving).filter(|(node, _)| *node != me);
@@ -441,8 +443,9 @@ impl Receiver {
             let whole = report.map(|report| report.state == CopyState::Whole);
             let from = |r: &&Receiving| r.machine.donor() == node;
             let rests = self.rests.get(&(log, node)).copied();
-            // What is in a copy is committed, whatever the document says of it: it may have no leader
-            // who could say more before somebody has this copy.
+            // A copy contains only committed data, so it can be a donor whatever its recorded
+            // status. The shard may have no leader to update that status until this transfer
+            // completes.
             let online = status == Some(CopyStatus::Online);
             let serves = whole.unwrap_or(online);
             Donor {
@@ -493,9 +496,12 @@ impl Receiver {
         }
     }
 
-    /// Everybody is to keep what the new copy will lack, for whoever owns the shard by then brings it up,
-    /// and this node may have to: its log must not begin behind the copy. The donor keeps its file: this
-    /// node may have to read for long what lies here already, and asks for nothing meanwhile.
+    /// Asks the leader, the voters and the donor to retain the log after the snapshot being
+    /// received.
+    ///
+    /// Whichever of them leads later must send those entries. This node retains them too, because
+    /// its log must not start after its copy. The message also makes the donor keep its file while
+    /// this node rereads partial data and requests no chunks.
     fn hold_log(
         &mut self,
         cx: &mut Context<'_>,
@@ -542,13 +548,13 @@ impl Receiver {
                     }
                     self.incoming.remove(&log);
                     tell_copy_failed(cx, shards, log, Some(donor), reason);
-                    // Another may serve at once.
+                    // Try another donor immediately.
                     self.next = now;
                 }
                 IncomingStep::Failed(fault) => {
                     let reason = fault.to_string();
                     if matches!(fault, Fault::Corrupt(_)) {
-                        // Another may have it sound.
+                        // Another donor may have an intact copy.
                         self.rests.insert((log, donor), now + DONOR_REST * 2);
                     }
                     self.waits.insert(log, (now + FILES_REST, reason.clone()));
@@ -576,7 +582,7 @@ impl Receiver {
         let Some(receiving) = self.incoming.remove(&log) else { return };
         let Some(held) = shards.touch(log) else { return };
         if !held.install(now, generation, base) {
-            // The log has moved on meanwhile: what was received is the start of the next attempt.
+            // The log advanced past the snapshot. The next attempt reuses the received data.
             self.next = now;
             return;
         }
@@ -594,7 +600,7 @@ impl Receiver {
         }));
     }
 
-    /// No link to `peer` is left: what came from it stays, the rest comes from another.
+    /// Aborts the transfers from `peer` after its last link closed. They resume from another donor.
     pub(in crate::node) fn copies_lost_link(
         &mut self,
         cx: &mut Context<'_>,
@@ -609,12 +615,18 @@ impl Receiver {
         for log in cut {
             self.incoming.remove(&log);
             self.rests.insert((log, peer), now + DONOR_REST);
-            tell_copy_failed(cx, shards, log, Some(peer), "the link to it is lost".to_owned());
+            tell_copy_failed(
+                cx,
+                shards,
+                log,
+                Some(peer),
+                "the connection to the donor was lost".to_owned(),
+            );
             self.next = now;
         }
     }
 
-    /// What lies beside the live copy could not be put away.
+    /// Schedules a retry after a file cleanup failed.
     pub(in crate::node) fn tidy_again(&mut self, log: LogId, live: Generation, at: Time) {
         if let Some((of, again)) = self.tidy.get_mut(&log)
             && *of == live
@@ -623,11 +635,12 @@ impl Receiver {
         }
     }
 
-    /// Puts away what is not needed beside the live copy: after a start, a swap, a transfer.
+    /// Archives or deletes obsolete files next to each live copy, after a restart, a swap or a
+    /// transfer.
     pub(super) fn put_in_order(&mut self, cx: &mut Context<'_>, shards: &Shards) {
         let now = cx.now;
         let open = shards.all.iter().filter(|(_, held)| held.is_open());
-        // What is on its way may be the live one by the time that the files come to it.
+        // Skip shards with a transfer: the received file may be live by the time the cleanup runs.
         let open = open.filter(|(log, _)| !self.incoming.contains_key(*log));
         let due = open.filter_map(|(log, held)| {
             let live = held.generation()?;
@@ -639,7 +652,8 @@ impl Receiver {
         let due: Vec<(LogId, Generation)> = due.collect();
         for (log, live) in due {
             let before = self.tidy.get(&log).is_some_and(|(of, _)| *of == live);
-            // After a start it takes a while to hear what the others' logs still give.
+            // After a restart, it takes a while to learn whether the peers' logs allow a delta
+            // sync.
             let receiving = !before || may_be_fetched(cx, shards, log);
             self.tidy.insert(log, (live, receiving.then_some(now + HEARD)));
             let name = shards.name_of(log);
@@ -661,7 +675,7 @@ fn tell_copy_failed(
     cx.out.push_back(Output::Event(failed));
 }
 
-/// Whether a copy that is in order may yet have to be fetched whole, and to go on with what has come of it.
+/// Whether a healthy copy may still need a snapshot, so that partly received data is worth keeping.
 fn may_be_fetched(cx: &View<'_>, shards: &Shards, log: LogId) -> bool {
     let shard = cx.document.and_then(|document| document.shard_of(log));
     let status = shard.and_then(|shard| shard.shard.copies.get(&cx.id()).copied());

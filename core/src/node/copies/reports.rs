@@ -13,26 +13,25 @@ use crate::node::{Event, Output};
 use crate::time::Time;
 use crate::wire::{self, COPIES_MAX, Packet};
 
-/// How often the others are told of copies of which there is no news.
+/// The interval for resending unchanged reports.
 const TELL_AGAIN: Duration = Duration::from_secs(2);
-/// How often clients are told of progress.
+/// The interval between progress events.
 const TELL: Duration = Duration::from_secs(1);
 
 /// The latest reports received from peers, and those last sent.
 #[derive(Default, Debug)]
 pub(in crate::node) struct Reports {
-    /// What is known of the copies of others.
+    /// The latest reports from other servers.
     reports: BTreeMap<(LogId, NodeId), CopyReport>,
-    /// What the others were told of this node's.
+    /// The last report sent about each local copy.
     told: BTreeMap<LogId, CopyReport>,
-    /// When all is told once more.
     tell_all: Time,
-    /// The copies that are not whole, as they were last told to clients, and when.
+    /// The time and content of the last [`Event::Copies`].
     unwhole: (Time, Vec<(LogId, NodeId, CopyReport)>),
 }
 
 impl Reports {
-    /// What a node has said of its copy.
+    /// The latest report from `node` about its copy.
     pub(in crate::node) fn report(&self, log: LogId, node: NodeId) -> Option<&CopyReport> {
         self.reports.get(&(log, node))
     }
@@ -101,7 +100,7 @@ impl Reports {
         send_reports(cx, shards, cluster, &all, Some(peer));
     }
 
-    /// Clients hear of copies that are not whole.
+    /// Emits [`Event::Copies`] for clients.
     pub(super) fn tell_of_transfers(
         &mut self,
         cx: &mut Context<'_>,
@@ -122,7 +121,7 @@ impl Reports {
     }
 }
 
-/// Whether a copy has become busy, or is so no more.
+/// Whether a copy entered or left the `Opening` state.
 fn turns(before: Option<&CopyReport>, now: &CopyReport) -> bool {
     let is_busy = |report: &CopyReport| report.state == CopyState::Opening;
     before.is_some_and(is_busy) != is_busy(now)
@@ -139,7 +138,7 @@ pub(super) fn send_reports(
         return;
     }
     let Some(document) = cx.present() else { return };
-    // Who leads a log from outside has to know, too, of the copies that are to be whole before it may go.
+    // A removed server that still leads a shard needs the reports to know when it can hand over.
     let led = shards.all.values().filter_map(|held| held.log().leader());
     let outside: BTreeSet<NodeId> =
         led.filter(|leader| !document.servers.contains_key(leader)).collect();

@@ -1,5 +1,5 @@
-//! Clusters of one server that bring their databases: nothing acknowledged is lost, nothing is brought
-//! twice, whenever who crashes.
+//! Imports from single-server clusters: whichever node crashes, no acknowledged write is lost and
+//! nothing is imported twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ use crate::{
     StopReason,
 };
 
-/// The machine of the cluster of one server, in most worlds here.
+/// The machine that forms the single-server cluster in most tests.
 const SOLO: usize = 3;
 
 pub(super) fn make(
@@ -69,7 +69,7 @@ pub(super) fn insert(world: &mut World, at: usize, database: &str, key: i64) -> 
     answer(world, at, id)
 }
 
-/// A database with a table in every shard, and these rows in each.
+/// Creates a database with one table per shard, and inserts `keys` into each.
 pub(super) fn fill(
     world: &mut World,
     at: usize,
@@ -90,7 +90,7 @@ pub(super) fn fill(
     }
 }
 
-/// Three servers with the database `demo`, and one alone with `solo`, that do not see each other yet.
+/// Two partitioned clusters: three servers with the database `demo`, and one with `solo`.
 fn demo_and_solo() -> World {
     let (mut world, _) = apart(&[3, 1]);
     fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
@@ -104,7 +104,7 @@ fn log(world: &World, at: usize, database: &str, shard: &str) -> Option<LogId> {
     Some(document.databases.get(database)?.shards.get(shard)?.log)
 }
 
-/// What the copy of a shard holds at a machine; `None` while it is not online there.
+/// The keys in a machine's copy of a shard; `None` unless the copy is online.
 fn held(world: &World, at: usize, database: &str, shard: &str) -> Option<Vec<i64>> {
     let log = log(world, at, database, shard)?;
     let node = world.machines[at].node.as_ref()?;
@@ -115,7 +115,7 @@ fn held(world: &World, at: usize, database: &str, shard: &str) -> Option<Vec<i64
     Some(world.machines[at].engine(log).table("t").into_keys().collect())
 }
 
-/// Whether all machines come to hold these rows in a shard.
+/// Whether every machine's copy of the shard eventually holds exactly `keys`.
 pub(super) fn all_hold(world: &mut World, database: &str, shard: &str, keys: &[i64]) -> bool {
     let count = world.machines.len();
     let whole =
@@ -135,31 +135,32 @@ fn reserved(world: &World, at: usize, name: &str) -> bool {
     node.and_then(|n| n.configuration()).is_some_and(|d| d.reserved(name).is_some())
 }
 
-/// What the rows of a database in its present place are, and that it is there once.
+/// Waits for the merge, then checks that `solo` is writable and that its keys lie between the two
+/// bounds.
 fn settled(world: &mut World, at_least: &BTreeSet<i64>, at_most: &BTreeSet<i64>) {
     assert!(become_one(world, 60), "{world:?}");
     world.run(SECOND * 3);
-    // A copy whose donor has crashed is begun anew after a while.
+    // A transfer whose donor crashed restarts after a backoff.
     let online = |w: &World| held(w, 0, "solo", "main").is_some();
     assert!(world.until(SECOND * 10, online), "{world:?}");
-    let found = held(world, 0, "solo", "main").expect("it is online");
+    let found = held(world, 0, "solo", "main").expect("the copy is online");
     assert!(all_hold(world, "solo", "main", &found), "{world:?}");
     let found: BTreeSet<i64> = found.into_iter().collect();
     assert!(at_least.is_subset(&found), "lost: {:?}", at_least.difference(&found));
-    assert!(found.is_subset(at_most), "out of nothing: {:?}", found.difference(at_most));
-    // The ownership may be on its way to another just now.
+    assert!(found.is_subset(at_most), "never written: {:?}", found.difference(at_most));
+    // A write may fail while ownership is being transferred.
     let mut more = (9_000..9_003).map(|key| insert(world, 1, "solo", key));
     assert!(more.any(|reply| done(&reply)));
     drop(more);
     let document = world.node(0).configuration().unwrap();
-    assert!(document.bringing.is_empty(), "nothing is reserved any more");
+    assert!(document.bringing.is_empty(), "no reservation remains");
     let brought = |event: &&Event| matches!(event, Event::Brought { .. });
     let times: usize = world.machines.iter().map(|m| m.events.iter().filter(brought).count()).sum();
     assert!(times >= 1);
 }
 
 #[test]
-fn a_cluster_of_one_server_brings_its_databases_and_all_have_them() {
+fn imported_databases_reach_every_server() {
     let mut world = demo_and_solo();
     let before = world.node(SOLO).configuration().unwrap().databases["solo"].id;
     let survivor = world.node(0).cluster();
@@ -174,16 +175,16 @@ fn a_cluster_of_one_server_brings_its_databases_and_all_have_them() {
         assert!(done(&insert(&mut world, at, "demo", key)));
     }
     let document = world.node(0).configuration().unwrap();
-    assert_ne!(document.databases["solo"].id, before, "tokens of before are of another database");
+    assert_ne!(document.databases["solo"].id, before, "the new id makes old tokens stale");
     assert!(document.databases["solo"].shards["main"].founding.is_none());
     let files = &world.machines[SOLO].aside.values().next().unwrap().1;
     let first = files.values().next().unwrap().generations.values().next().unwrap();
-    assert_eq!(first.table("t").len(), 20, "what it held lies aside as it was");
+    assert_eq!(first.table("t").len(), 20, "the original files are archived unchanged");
 }
 
-/// A commit there takes longer than the one that brings waits before it asks again.
+/// A commit in the target takes longer than the importer's retry interval.
 #[test]
-fn databases_are_brought_however_slow_the_disks_of_those_who_take_them_in() {
+fn import_succeeds_with_slow_disks_in_the_target() {
     let mut world = demo_and_solo();
     for machine in 0..SOLO {
         world.machines[machine].sync = SECOND * 3;
@@ -195,9 +196,9 @@ fn databases_are_brought_however_slow_the_disks_of_those_who_take_them_in() {
     assert!(all_hold(&mut world, "solo", "main", &rows(0..20)), "{world:?}");
 }
 
-/// Else nobody would have them from the end of their cluster until there is.
+/// Dissolving first would leave the databases unavailable until space is freed.
 #[test]
-fn what_does_not_fit_on_its_disk_a_second_time_is_not_brought_and_goes_on() {
+fn source_keeps_serving_while_it_lacks_disk_space_for_the_import() {
     let mut world = demo_and_solo();
     let log = log(&world, SOLO, "solo", "main").unwrap();
     let lacking = Some(Fault::Full("no space for it".to_owned()));
@@ -209,14 +210,14 @@ fn what_does_not_fit_on_its_disk_a_second_time_is_not_brought_and_goes_on() {
     assert!(world.machines[SOLO].events.iter().any(why));
     assert!(!world.node(SOLO).status(world.now).clashes.is_empty());
     assert!(done(&insert(&mut world, SOLO, "solo", 100)));
-    // There is room by now.
+    // The injected fault fires only once, so the next check succeeds.
     assert!(become_one(&mut world, 60), "{world:?}");
     let rows: Vec<i64> = (0..20).chain([100]).collect();
     assert!(all_hold(&mut world, "solo", "main", &rows), "{world:?}");
 }
 
 #[test]
-fn three_servers_with_a_database_each_end_with_all_of_them_everywhere() {
+fn three_single_servers_merge_all_their_databases() {
     let (mut world, _) = apart(&[1, 1, 1]);
     for (at, name) in ["africa", "berlin", "china"].into_iter().enumerate() {
         let first = i64::try_from(at).unwrap() * 100;
@@ -232,7 +233,7 @@ fn three_servers_with_a_database_each_end_with_all_of_them_everywhere() {
 }
 
 #[test]
-fn a_database_of_several_shards_is_brought_whole_with_its_own_rules() {
+fn sharded_database_is_imported_with_its_rules() {
     let (mut world, _) = apart(&[3, 1]);
     fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
     let own = ShardRules {
@@ -256,8 +257,8 @@ fn a_database_of_several_shards_is_brought_whole_with_its_own_rules() {
     assert_eq!(local.owner.as_deref(), Some("n3"));
 }
 
-/// Lets time pass step by step with a writer at the one that brings, and a crash after so many steps.
-/// What was acknowledged, and what was tried.
+/// Writes to the importer on every step, and crashes `victim` after `steps` steps. Returns the
+/// acknowledged keys and the attempted keys.
 fn crash_after(
     world: &mut World,
     steps: usize,
@@ -277,7 +278,7 @@ fn crash_after(
             world.start(victim);
         }
         if !crashed && step % 3 == 0 {
-            // The new node of a dissolved one, at some time.
+            // Restart dissolved nodes at varying times.
             restart_the_dissolved(world);
         }
         if world.machines[SOLO].node.is_some() {
@@ -310,25 +311,25 @@ fn crash_at_every_step(victims: &[usize], every: usize) {
             if last {
                 break;
             }
-            // One round more once all was over before the crash.
+            // Run one more round in which the import finishes before the crash.
             last = steps > 160;
-            assert!(steps < 600, "it never ends");
+            assert!(steps < 600, "the import never finishes");
         }
     }
 }
 
 #[test]
-fn a_crash_of_the_one_that_brings_at_every_step_loses_nothing_and_brings_nothing_twice() {
+fn importer_crash_at_any_step_loses_and_duplicates_nothing() {
     crash_at_every_step(&[SOLO], 1);
 }
 
 #[test]
-fn a_crash_of_those_that_take_it_in_at_every_step_loses_nothing() {
+fn target_crash_at_any_step_loses_nothing() {
     crash_at_every_step(&[0, 1], 7);
 }
 
 #[test]
-fn every_prefix_of_what_is_written_leaves_all_of_it() {
+fn importer_crash_after_any_write_prefix_loses_nothing() {
     for operations in 0..60 {
         let mut world = demo_and_solo();
         world.heal();
@@ -342,20 +343,20 @@ fn every_prefix_of_what_is_written_leaves_all_of_it() {
             }
             restart_the_dissolved(&mut world);
         }
-        // It may not have written so much yet.
+        // The crash may not have triggered yet.
         world.machines[SOLO].crash_after = None;
         settled(&mut world, &(0..20).collect(), &(0..20).collect());
     }
 }
 
 #[test]
-fn a_start_after_the_end_of_its_cluster_finds_that_end_and_takes_no_writes() {
+fn restart_after_dissolution_accepts_no_writes() {
     let mut world = demo_and_solo();
     world.heal();
     let ended = |w: &World| w.machines[SOLO].stopped.is_some();
     assert!(world.until(SECOND * 10, ended), "{world:?}");
     for _ in 0..3 {
-        // The process is killed before it has moved anything aside.
+        // The process was killed before it archived its data directory.
         world.start(SOLO);
         let id = ask(&mut world, SOLO, "solo", "main", INSERT, 777);
         assert!(world.until(SECOND * 5, ended), "{world:?}");
@@ -370,7 +371,7 @@ fn a_start_after_the_end_of_its_cluster_finds_that_end_and_takes_no_writes() {
 }
 
 #[test]
-fn a_name_that_is_in_both_keeps_them_apart_and_is_named_on_both_sides() {
+fn name_conflict_prevents_the_merge_and_is_reported_on_both_sides() {
     let (mut world, _) = apart(&[3, 1]);
     fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
     fill(&mut world, SOLO, "solo", DatabaseRules::default(), 0..5);
@@ -388,8 +389,8 @@ fn a_name_that_is_in_both_keeps_them_apart_and_is_named_on_both_sides() {
     assert!(done(&insert(&mut world, SOLO, "DEMO", 100)));
     assert!(done(&insert(&mut world, 0, "demo", 100)));
     assert!(world.node(0).configuration().unwrap().bringing.is_empty());
-    // Another name is in the way too (seed 8077938: what had taken the place of another reason was not
-    // told).
+    // Add a second conflict. Regression for seed 8077938: a changed reason was not reported to
+    // peers.
     fill(&mut world, 0, "solo", DatabaseRules::default(), 0..0);
     world.run(SECOND * 10);
     for at in 0..4 {
@@ -398,7 +399,7 @@ fn a_name_that_is_in_both_keeps_them_apart_and_is_named_on_both_sides() {
     }
     let drop = ConfigCommand::DropDatabase { name: "solo".to_owned() };
     assert!(matches!(change(&mut world, 0, drop), Reply::Done { .. }));
-    // An operator does what is said: the rest is brought.
+    // Once the operator drops the conflicting database, the rest is imported.
     let drop = ConfigCommand::DropDatabase { name: "DEMO".to_owned() };
     assert!(matches!(change(&mut world, SOLO, drop), Reply::Done { .. }));
     assert!(become_one(&mut world, 30), "{world:?}");
@@ -407,7 +408,7 @@ fn a_name_that_is_in_both_keeps_them_apart_and_is_named_on_both_sides() {
 }
 
 #[test]
-fn of_two_that_bring_the_same_name_one_comes_in_and_the_other_says_why_not() {
+fn of_two_importers_with_the_same_database_name_one_is_rejected() {
     let (mut world, _) = apart(&[3, 1, 1]);
     fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
     fill(&mut world, 3, "same", DatabaseRules::default(), 0..10);
@@ -432,12 +433,13 @@ fn of_two_that_bring_the_same_name_one_comes_in_and_the_other_says_why_not() {
 }
 
 #[test]
-fn whoever_one_cluster_refuses_goes_to_another_that_takes_it() {
+fn importer_rejected_by_one_cluster_joins_another() {
     let (mut world, _) = apart(&[3, 1, 1]);
     let smaller = world.node(3).cluster() < world.node(4).cluster();
     let (first, goes) = if smaller { (3, 4) } else { (4, 3) };
     fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
-    // The first has a name that keeps it from the three, and one that keeps the other from it.
+    // `first` conflicts with the large cluster on `demo`, and with the other single server on
+    // `same`.
     fill(&mut world, first, "demo", DatabaseRules::default(), 0..5);
     fill(&mut world, first, "same", DatabaseRules::default(), 0..5);
     fill(&mut world, goes, "same", DatabaseRules::default(), 0..10);
@@ -455,7 +457,7 @@ fn whoever_one_cluster_refuses_goes_to_another_that_takes_it() {
 }
 
 #[test]
-fn a_cluster_that_is_to_go_to_a_larger_one_takes_nobody_in_before() {
+fn cluster_about_to_dissolve_admits_no_server() {
     let (mut world, _) = apart(&[3, 1, 1]);
     let smaller = world.node(3).cluster() < world.node(4).cluster();
     let (goes, other) = if smaller { (3, 4) } else { (4, 3) };
@@ -464,7 +466,7 @@ fn a_cluster_that_is_to_go_to_a_larger_one_takes_nobody_in_before() {
     }
     let fresh = world.add("fresh", Defaults::default());
     (0..3).chain([other]).for_each(|at| world.cut(at, fresh));
-    // Of the larger one it sees those that cannot let it in, and who could.
+    // It hears the large cluster's followers, but not its coordinator.
     world.deafen(coordinator(&world, 0), goes);
     meet(&mut world, &[goes], &[0, 1, 2]);
     world.run(SECOND * 5);
@@ -481,7 +483,7 @@ fn a_cluster_that_is_to_go_to_a_larger_one_takes_nobody_in_before() {
 }
 
 #[test]
-fn a_name_is_kept_until_its_holder_comes_however_late() {
+fn reservation_is_kept_until_the_importer_joins() {
     let mut world = demo_and_solo();
     world.heal();
     assert!(world.until(SECOND * 10, |w| w.machines[SOLO].stopped.is_some()), "{world:?}");
@@ -494,14 +496,14 @@ fn a_name_is_kept_until_its_holder_comes_however_late() {
         cluster: world.node(0).configuration().unwrap().reserved("solo").unwrap().0,
     };
     assert_eq!(refused, Reply::Failed(CommandError::Refused(why)));
-    // The cluster cannot go away meanwhile, nor does it take the offer back.
+    // The offer stays open, so the target cannot dissolve meanwhile.
     assert!(
         world.node(0).configuration().unwrap().absorbed.values().any(|a| *a == Absorption::Offered)
     );
     settled(&mut world, &(0..20).collect(), &(0..20).collect());
 }
 
-/// Lets the group `from` meet the group `to`.
+/// Heals the partition between the groups `from` and `to`.
 fn meet(world: &mut World, from: &[usize], to: &[usize]) {
     let between = |(a, b): &(usize, usize)| {
         from.contains(a) && to.contains(b) || from.contains(b) && to.contains(a)
@@ -509,8 +511,8 @@ fn meet(world: &mut World, from: &[usize], to: &[usize]) {
     world.cut.retain(|pair| !between(pair));
 }
 
-/// A group that has given up its own database and waits for `brings`, which never comes; now it sees all
-/// others.
+/// Leaves `group` with only a reservation for an importer that never joins, then connects it to all
+/// other machines.
 fn waits_in_vain(world: &mut World, group: &[usize], brings: usize) {
     meet(world, group, &[brings]);
     assert!(world.until(SECOND * 10, |w| w.machines[brings].stopped.is_some()), "{world:?}");
@@ -522,7 +524,7 @@ fn waits_in_vain(world: &mut World, group: &[usize], brings: usize) {
     world.run(SECOND * 10);
 }
 
-/// The operator does what is said, and the two groups are one cluster.
+/// Drops the reserved name and checks that the two groups merge.
 fn give_up_and_become_one(world: &mut World, group: &[usize], others: &[usize]) {
     let drop = ConfigCommand::DropDatabase { name: "solo".to_owned() };
     assert!(matches!(change(world, group[0], drop), Reply::Done { .. }));
@@ -535,10 +537,10 @@ fn give_up_and_become_one(world: &mut World, group: &[usize], others: &[usize]) 
     assert!(world.node(others[0]).configuration().unwrap().databases.contains_key("other"));
 }
 
-/// Seed 9162919: the other cluster offered to take it in, was refused and withdrew, for ever.
+/// Regression for seed 9162919: the other cluster made and withdrew an offer in an endless loop.
 #[test]
-fn a_cluster_that_only_keeps_names_is_not_offered_a_place_but_reported_as_a_split() {
-    // The one that keeps names has once the smaller id and once the larger one.
+fn cluster_with_only_a_reservation_is_reported_as_a_split() {
+    // Run with each group holding the reservation.
     for (keeps, other) in [(0, 2), (2, 0)] {
         let (mut world, groups) = apart(&[2, 1, 2]);
         let (group, brings, others) = (&groups[keeps], groups[1][0], &groups[other]);
@@ -549,7 +551,7 @@ fn a_cluster_that_only_keeps_names_is_not_offered_a_place_but_reported_as_a_spli
         let last = |w: &World| [group[0], others[0]].map(|at| w.node(at).status(w.now).last_index);
         let before = last(&world);
         world.run(SECOND * 20);
-        assert_eq!(last(&world), before, "nothing is decided over and over: {world:?}");
+        assert_eq!(last(&world), before, "the log must not keep growing: {world:?}");
         for at in group.iter().chain(others) {
             assert_eq!(world.node(*at).status(world.now).split_with.len(), 1, "n{at}: {world:?}");
         }
@@ -558,7 +560,7 @@ fn a_cluster_that_only_keeps_names_is_not_offered_a_place_but_reported_as_a_spli
 }
 
 #[test]
-fn one_server_that_only_keeps_names_says_for_whom_it_waits() {
+fn single_server_with_only_a_reservation_names_the_missing_importer() {
     let (mut world, _) = apart(&[1, 1, 2]);
     let (keeps, brings) =
         if world.node(0).cluster() < world.node(1).cluster() { (0, 1) } else { (1, 0) };
@@ -576,7 +578,7 @@ fn one_server_that_only_keeps_names_says_for_whom_it_waits() {
 }
 
 #[test]
-fn a_cluster_that_only_keeps_names_takes_in_an_empty_one_whatever_its_id() {
+fn cluster_with_only_a_reservation_absorbs_an_empty_one() {
     for keeps in [0, 2] {
         let (mut world, groups) = apart(&[2, 1, 2]);
         let (first, brings) = (groups[keeps][0], groups[1][0]);
@@ -595,7 +597,7 @@ fn a_cluster_that_only_keeps_names_takes_in_an_empty_one_whatever_its_id() {
 }
 
 #[test]
-fn a_name_that_an_operator_gives_up_is_not_brought_and_the_server_joins_without() {
+fn database_whose_reservation_was_dropped_is_not_imported() {
     let (mut world, _) = apart(&[3, 1]);
     fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
     fill(&mut world, SOLO, "solo", DatabaseRules::default(), 0..5);
@@ -612,11 +614,11 @@ fn a_name_that_an_operator_gives_up_is_not_brought_and_the_server_joins_without(
 }
 
 #[test]
-fn one_that_is_not_alone_any_more_takes_its_question_back() {
+fn source_that_gains_a_server_releases_its_reservation() {
     let mut world = demo_and_solo();
     world.heal();
     assert!(world.until(SECOND * 10, |w| reserved(w, 0, "solo")), "{world:?}");
-    // Its question has come through, the answer does not. The links are given up after a while.
+    // The request arrived, but the response is lost. The links time out.
     for at in 0..3 {
         world.cut(at, SOLO);
     }
@@ -638,7 +640,7 @@ fn one_that_is_not_alone_any_more_takes_its_question_back() {
 }
 
 #[test]
-fn all_is_brought_to_the_last_that_was_asked_though_another_keeps_names_of_before() {
+fn importer_joins_its_last_target_and_not_an_outdated_reservation() {
     let (mut world, _) = apart(&[3, 1, 2]);
     fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
     fill(&mut world, SOLO, "solo", DatabaseRules::default(), 0..5);
@@ -650,7 +652,7 @@ fn all_is_brought_to_the_last_that_was_asked_though_another_keeps_names_of_befor
     fill(&mut world, SOLO, "late", DatabaseRules::default(), 0..10);
     meet(&mut world, &[SOLO], &[4, 5]);
     assert!(world.until(SECOND * 10, |w| w.machines[SOLO].stopped.is_some()), "{world:?}");
-    // The first that it finds as a new node is the one that it asked before.
+    // After the restart, it first finds the cluster with the outdated reservation.
     [4, 5].into_iter().for_each(|at| world.cut(at, SOLO));
     meet(&mut world, &[SOLO], &[0, 1, 2]);
     restart_the_dissolved(&mut world);
@@ -664,13 +666,13 @@ fn all_is_brought_to_the_last_that_was_asked_though_another_keeps_names_of_befor
 }
 
 #[test]
-fn no_name_is_kept_for_a_cluster_that_has_ended_with_nothing() {
+fn reservation_is_released_when_the_source_dissolves_empty() {
     let mut world = demo_and_solo();
     world.heal();
     assert!(world.until(SECOND * 10, |w| reserved(w, 0, "solo")), "{world:?}");
     (0..3).for_each(|at| world.cut(at, SOLO));
     world.run(SECOND * 12);
-    // Whoever has others to tell stays long enough for its answer to be heard.
+    // With a second member, the coordinator lingers long enough for its response to arrive.
     let second = world.add("second", Defaults::default());
     (0..3).for_each(|at| world.cut(at, second));
     world.start(second);
@@ -680,13 +682,13 @@ fn no_name_is_kept_for_a_cluster_that_has_ended_with_nothing() {
     assert!(reserved(&world, 0, "solo"));
     world.heal();
     assert!(world.until(SECOND * 10, |w| w.machines[SOLO].stopped.is_some()), "{world:?}");
-    // Neither of its servers ever comes.
+    // Neither of its servers is restarted.
     assert!(world.until(SECOND * 5, |w| !reserved(w, 0, "solo")), "{world:?}");
     assert!(matches!(make(&mut world, 1, "solo", 5, DatabaseRules::default()), Reply::Done { .. }));
 }
 
 #[test]
-fn an_old_copy_of_the_directory_brings_nothing() {
+fn old_clone_of_the_importer_imports_nothing() {
     let mut world = demo_and_solo();
     let old = (world.machines[SOLO].disk.clone(), world.machines[SOLO].files.clone());
     assert!(done(&insert(&mut world, SOLO, "solo", 20)));
@@ -702,7 +704,7 @@ fn an_old_copy_of_the_directory_brings_nothing() {
 }
 
 #[test]
-fn a_former_server_of_a_cluster_that_shrank_to_one_follows_with_nothing() {
+fn former_server_of_the_source_follows_without_importing() {
     let (mut world, _) = apart(&[3, 0]);
     fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
     let dynamic = Defaults { new_node_strategy: Registration::Dynamic, ..Defaults::default() };
@@ -717,7 +719,7 @@ fn a_former_server_of_a_cluster_that_shrank_to_one_follows_with_nothing() {
     let both = |w: &World| w.agree(&[3, 4]) && held(w, 4, "solo", "main").is_some();
     assert!(world.until(SECOND * 10, both), "{world:?}");
     world.run(SECOND * 2);
-    // The founder breaks the ties of both logs.
+    // The bootstrapping server is the tie-breaker of both logs.
     let (stays, goes) = (3, 4);
     world.kill(goes);
     let alone = |w: &World| w.node(stays).configuration().unwrap().servers.len() == 1;
@@ -735,7 +737,8 @@ fn a_former_server_of_a_cluster_that_shrank_to_one_follows_with_nothing() {
     assert!(all_hold(&mut world, "solo", "main", &rows(0..15)), "{world:?}");
 }
 
-/// The holder has ended its cluster and joined the other, and what it brings is kept from it.
+/// Lets the importer dissolve and join the target while its archived files are hidden. Returns
+/// those files.
 fn join_without_files(world: &mut World) -> Aside {
     world.heal();
     assert!(world.until(SECOND * 10, |w| w.machines[SOLO].stopped.is_some()), "{world:?}");
@@ -746,7 +749,7 @@ fn join_without_files(world: &mut World) -> Aside {
 }
 
 #[test]
-fn an_operator_cannot_remove_the_one_that_has_not_put_its_files_in_place_yet() {
+fn importer_cannot_be_removed_before_its_import_finishes() {
     let mut world = demo_and_solo();
     let aside = join_without_files(&mut world);
     let told = |e: &Event| matches!(e, Event::NotBrought { database, .. } if database == "solo");
@@ -759,14 +762,14 @@ fn an_operator_cannot_remove_the_one_that_has_not_put_its_files_in_place_yet() {
         "{reply:?}"
     );
     let write = insert(&mut world, 0, "solo", 700);
-    assert!(!done(&write), "nobody writes into what is not there: {write:?}");
+    assert!(!done(&write), "a shard must not accept writes before its import: {write:?}");
     assert!(!matches!(write, SqlReply::Failed(ShardError::UnknownDatabase { .. })));
     world.machines[SOLO].aside = aside;
     settled(&mut world, &(0..20).collect(), &(0..20).collect());
 }
 
 #[test]
-fn a_dynamic_holder_that_is_gone_for_long_before_it_has_imported_is_awaited() {
+fn dynamic_importer_is_not_removed_before_its_import_finishes() {
     let (mut world, _) = apart(&[0]);
     let dynamic = Defaults { new_node_strategy: Registration::Dynamic, ..Defaults::default() };
     for number in 0..4 {
@@ -779,13 +782,13 @@ fn a_dynamic_holder_that_is_gone_for_long_before_it_has_imported_is_awaited() {
     fill(&mut world, SOLO, "solo", DatabaseRules::default(), 0..20);
     let aside = join_without_files(&mut world);
     world.kill(SOLO);
-    assert!(world.until(SECOND * 20, |w| w.agree(&[0, 1, 2])), "it is away: {world:?}");
+    assert!(world.until(SECOND * 20, |w| w.agree(&[0, 1, 2])), "the importer is away: {world:?}");
     world.machines[SOLO].aside = aside;
     world.start(SOLO);
     settled(&mut world, &(0..20).collect(), &(0..20).collect());
 }
 
-/// `spoil` makes `solo` useless while its server is down.
+/// Checks that the import is blocked after `spoil` makes `solo` unusable while its server is down.
 fn apart_with_a_spoilt_database(spoil: impl Fn(&mut Machine, LogId)) {
     let mut world = demo_and_solo();
     fill(&mut world, SOLO, "sound", DatabaseRules::default(), 0..5);
@@ -812,38 +815,38 @@ fn apart_with_a_spoilt_database(spoil: impl Fn(&mut Machine, LogId)) {
 }
 
 #[test]
-fn a_database_that_cannot_be_read_keeps_its_cluster_apart_and_the_others_writable() {
+fn unreadable_database_blocks_the_import_and_others_stay_writable() {
     apart_with_a_spoilt_database(|machine, log| {
         machine.files.remove(&log);
     });
 }
 
 #[test]
-fn a_database_with_a_damaged_log_keeps_its_cluster_apart_and_the_others_writable() {
+fn corrupt_log_blocks_the_import_and_others_stay_writable() {
     apart_with_a_spoilt_database(|machine, log| {
-        machine.disk.logs.get_mut(&log).expect("it has the log").damaged = true;
+        machine.disk.logs.get_mut(&log).expect("the log exists").damaged = true;
     });
 }
 
 #[test]
-fn nothing_is_imported_before_a_member_has_acknowledged_the_start() {
+fn import_waits_until_the_cluster_confirms_the_incarnation() {
     let mut world = demo_and_solo();
     let aside = join_without_files(&mut world);
     let log = log(&world, SOLO, "solo", "main").unwrap();
     world.kill(SOLO);
     world.machines[SOLO].aside = aside;
-    // Alone, it could be an old copy of its directory, and others hold what came after.
+    // While isolated it could be a restored directory, and the others could hold newer writes.
     (0..3).for_each(|at| world.cut(at, SOLO));
     world.start(SOLO);
     world.run(SECOND * 5);
     assert_eq!(world.node(SOLO).state(), State::Returning);
-    assert!(world.node(SOLO).shard(log).is_none(), "it leads what it has not been told to begin");
+    assert!(world.node(SOLO).shard(log).is_none(), "the shard was imported without confirmation");
     world.heal();
     settled(&mut world, &(0..20).collect(), &(0..20).collect());
 }
 
 #[test]
-fn what_was_brought_is_at_no_moment_neither_awaited_nor_whole() {
+fn imported_shard_is_always_pending_or_has_a_complete_copy() {
     let mut world = demo_and_solo();
     world.heal();
     assert!(become_one(&mut world, 20), "{world:?}");
@@ -853,15 +856,15 @@ fn what_was_brought_is_at_no_moment_neither_awaited_nor_whole() {
         _ => None,
     });
     let shards: Vec<_> = documents.map(|database| &database.shards["main"]).collect();
-    assert!(shards.iter().any(|shard| shard.founding.is_some()), "it was never awaited");
+    assert!(shards.iter().any(|shard| shard.founding.is_some()), "the import was never pending");
     for shard in shards {
         let whole = shard.copies.values().any(|copy| copy.is_whole());
-        assert!(shard.founding.is_some() || whole, "its holder could be taken out: {shard:?}");
+        assert!(shard.founding.is_some() || whole, "the importer could be removed: {shard:?}");
     }
 }
 
 #[test]
-fn a_token_from_before_is_known_to_be_of_another_database() {
+fn token_from_before_the_import_is_stale() {
     let mut world = demo_and_solo();
     let SqlReply::Done { at, .. } = insert(&mut world, SOLO, "solo", 20) else { panic!() };
     let document = world.node(SOLO).configuration().unwrap();
@@ -877,7 +880,7 @@ fn a_token_from_before_is_known_to_be_of_another_database() {
 }
 
 #[test]
-fn the_holder_goes_on_asking_for_the_cluster_that_waits_for_it_and_founds_none() {
+fn isolated_importer_never_bootstraps_a_cluster() {
     let mut world = demo_and_solo();
     world.heal();
     assert!(world.until(SECOND * 10, |w| w.machines[SOLO].stopped.is_some()), "{world:?}");
@@ -892,7 +895,7 @@ fn the_holder_goes_on_asking_for_the_cluster_that_waits_for_it_and_founds_none()
 }
 
 #[test]
-fn a_recovered_cluster_brings_what_it_got_since_to_the_one_that_it_was_recovered_from() {
+fn recovered_cluster_imports_new_databases_into_its_predecessor() {
     let mut world = cluster(3, &dynamic());
     fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
     world.run(SECOND);
@@ -912,11 +915,11 @@ fn a_recovered_cluster_brings_what_it_got_since_to_the_one_that_it_was_recovered
 }
 
 #[test]
-fn an_offer_to_a_cluster_that_cannot_be_asked_does_not_keep_this_one_from_going() {
+fn offer_to_an_unreachable_coordinator_does_not_block_the_import() {
     let (mut world, _) = apart(&[3, 1, 2]);
     fill(&mut world, 0, "demo", DatabaseRules::default(), 0..5);
     fill(&mut world, SOLO, "solo", DatabaseRules::default(), 0..20);
-    // Of the empty one only the server that does not coordinate is in reach.
+    // Only the empty cluster's follower is reachable.
     let other = if coordinator(&world, 4) == 4 { 5 } else { 4 };
     meet(&mut world, &[SOLO], &[other]);
     let offered = |w: &World| !w.node(SOLO).configuration().unwrap().absorbed.is_empty();

@@ -1,5 +1,5 @@
-//! What an input does not concern is left alone, and nothing is forgotten for that. (Every debug build
-//! asserts besides that what a calm node leaves out would have done nothing.)
+//! Skipping cluster-level work while a node is idle. Debug builds also assert that the skipped work
+//! has no effect.
 
 use super::databases::{done, insert, keys, log, with_database, write};
 use super::lifecycle::SECOND;
@@ -13,10 +13,10 @@ fn all_calm(world: &World, count: usize) -> bool {
 }
 
 #[test]
-fn a_settled_cluster_is_calm_between_its_timers_and_while_it_writes() {
+fn stable_cluster_is_idle_between_timers_even_under_writes() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     for key in 1..=20 {
-        assert!(world.until(SECOND, |w| all_calm(w, 3)), "never calm: {world:?}");
+        assert!(world.until(SECOND, |w| all_calm(w, 3)), "never idle: {world:?}");
         assert!(done(&write(&mut world, 1, insert(key))));
     }
     let log = log(&world, 0, "demo");
@@ -24,19 +24,19 @@ fn a_settled_cluster_is_calm_between_its_timers_and_while_it_writes() {
 }
 
 #[test]
-fn a_node_that_loses_its_links_is_not_calm_until_it_has_a_leader_again() {
+fn partitioned_node_is_not_idle_until_it_has_a_leader_again() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     assert!(world.until(SECOND, |w| all_calm(w, 3)));
     let others = [1, 2];
     others.iter().for_each(|other| world.cut(0, *other));
     world.run(SECOND * 2);
-    assert!(!world.node(0).is_calm(), "alone and calm: {world:?}");
+    assert!(!world.node(0).is_calm(), "idle without a leader: {world:?}");
     world.heal();
-    assert!(world.until(SECOND * 10, |w| all_calm(w, 3)), "never calm again: {world:?}");
+    assert!(world.until(SECOND * 10, |w| all_calm(w, 3)), "never idle again: {world:?}");
 }
 
 #[test]
-fn touched_logs_come_once_each_and_in_order_whenever_they_are_touched() {
+fn dirty_logs_are_deduplicated_and_sorted() {
     let mut touched = Touched::default();
     [5, 2, 9, 5, 2, 7].into_iter().for_each(|log| touched.insert(LogId(log)));
     touched.remove(LogId(7));

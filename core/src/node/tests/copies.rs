@@ -1,5 +1,5 @@
-//! Full copies between whole nodes: a copy that cannot go on from the log is replaced by another's,
-//! and at no moment is there less on a disk than before.
+//! Snapshot transfers between nodes: a copy that cannot catch up from the log is replaced, and a
+//! disk never holds less data than before.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::shard::{Consistency, ShardLimits, SqlKind};
 use crate::wire::Request;
 use crate::{Command, Event, Generation, Index, LogId, Reply, SyncStart};
 
-/// Three servers with a database of some hundred chunks, and `at` switched off.
+/// Three servers with a database of a few hundred chunks. Machine `at` is left stopped.
 pub(super) fn with_rows(rows: i64, at: usize) -> (World, LogId) {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     for key in 0..rows {
@@ -74,7 +74,7 @@ fn events(world: &World, at: usize) -> (usize, usize, Vec<(u64, u64)>) {
 }
 
 #[test]
-fn a_copy_whose_file_is_gone_is_fetched_whole_and_comes_online_when_it_is() {
+fn missing_copy_is_fetched_and_then_comes_online() {
     let (mut world, log) = with_rows(60, 2);
     world.machines[2].files.clear();
     world.start(2);
@@ -86,7 +86,7 @@ fn a_copy_whose_file_is_gone_is_fetched_whole_and_comes_online_when_it_is() {
     assert_eq!(keys(&world, 2, log), keys(&world, 0, log));
     let (began, failed, done_copies) = events(&world, 2);
     assert_eq!((began, failed, done_copies.len()), (1, 0, 1));
-    // The snapshot of the donor is gone.
+    // The donor has deleted its export.
     world.run(SECOND);
     assert!(world.machines.iter().all(|m| m.files[&log].exports.is_empty()));
     assert!(done(&write(&mut world, 2, insert(1000))));
@@ -95,7 +95,7 @@ fn a_copy_whose_file_is_gone_is_fetched_whole_and_comes_online_when_it_is() {
 }
 
 #[test]
-fn while_its_copy_is_not_whole_the_document_does_not_call_it_online() {
+fn incomplete_copy_is_not_recorded_as_online() {
     let (mut world, log) = with_rows(400, 2);
     world.machines[2].files.clear();
     world.start(2);
@@ -109,7 +109,7 @@ fn while_its_copy_is_not_whole_the_document_does_not_call_it_online() {
         if seen.last() != Some(&status) {
             seen.push(status);
         }
-        // A moment passes before the leader knows.
+        // The initial `Online` is outdated until the leader receives the copy's report.
         let lacks = !whole(&world, 2, log);
         if status == CopyStatus::Online && seen.len() > 1 {
             assert!(!lacks);
@@ -120,7 +120,7 @@ fn while_its_copy_is_not_whole_the_document_does_not_call_it_online() {
 }
 
 #[test]
-fn an_order_for_a_copy_that_nobody_can_give_lapses_and_one_that_somebody_can_is_carried_out() {
+fn resync_runs_with_a_donor_and_expires_without_one() {
     let (mut world, log) = with_rows(60, 2);
     world.start(2);
     assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{world:?}");
@@ -140,7 +140,7 @@ fn an_order_for_a_copy_that_nobody_can_give_lapses_and_one_that_somebody_can_is_
     let said = vec![("main".to_owned(), SyncStart::NobodyElse)];
     assert_eq!(world.machines[owner].replies[&asked], Reply::Syncing { shards: said });
     let lapsed = |event: &&Event| match event {
-        Event::CopyFailed { donor: None, reason, .. } => reason.contains("lapses"),
+        Event::CopyFailed { donor: None, reason, .. } => reason.contains("expired"),
         _ => false,
     };
     assert_eq!(world.machines[owner].events.iter().filter(lapsed).count(), 1);
@@ -148,7 +148,10 @@ fn an_order_for_a_copy_that_nobody_can_give_lapses_and_one_that_somebody_can_is_
     (0..3).filter(|at| *at != owner).for_each(|other| world.start(other));
     assert!(world.until(SECOND * 10, |w| online(w, owner, "demo") == 3), "{world:?}");
     world.run(SECOND * 10);
-    assert_eq!(world.machines[owner].disk.logs[&log].copy, live, "nobody wants it any more");
+    assert_eq!(
+        world.machines[owner].disk.logs[&log].copy, live,
+        "an expired request must not run later"
+    );
 }
 
 fn order_all() -> Command {
@@ -156,7 +159,7 @@ fn order_all() -> Command {
 }
 
 #[test]
-fn orders_that_wait_for_their_turn_do_not_lapse() {
+fn queued_resync_requests_do_not_expire() {
     let (mut world, _) = online_with_rows(&Settings::default());
     let settings = Settings::default();
     let shards = (0..5).map(|n| (format!("s{n}"), ShardRules::default())).collect();
@@ -174,7 +177,8 @@ fn orders_that_wait_for_their_turn_do_not_lapse() {
     };
     assert!(world.until(SECOND * 10, all_online), "{world:?}");
     world.run(SECOND);
-    // More of them than are fetched at once, and each takes longer than an order waits for a server.
+    // There are more shards than transfer slots, and each transfer takes longer than the resync
+    // timeout.
     world.machines.iter_mut().for_each(|machine| machine.copied_aside = SECOND * 40);
     world.command(2, order_all());
     world.run(SECOND * 100);
@@ -187,31 +191,34 @@ fn orders_that_wait_for_their_turn_do_not_lapse() {
 }
 
 #[test]
-fn an_order_ends_when_there_is_no_room_for_the_copy_and_its_node_says_so() {
+fn resync_fails_and_is_reported_when_the_disk_is_full() {
     let (mut world, log) = online_with_rows(&Settings::default());
     let own = |w: &World| w.node(2).status(w.now).own_copies[&log].clone();
     let live = own(&world).generation;
-    world.machines[2].files.get_mut(&log).unwrap().fail = Some(Fault::Full("no room".into()));
+    world.machines[2].files.get_mut(&log).unwrap().fail = Some(Fault::Full("no space".into()));
     let asked = world.command(2, order_all());
     let said = vec![("main".to_owned(), SyncStart::Full { replaces: live })];
     assert_eq!(world.machines[2].replies[&asked], Reply::Syncing { shards: said });
     assert_eq!(own(&world).order, Some(CopyOrder::Stands));
     world.run(SECOND * 20);
     let OwnCopy { generation, order } = own(&world);
-    assert!(matches!(&order, Some(CopyOrder::Failed(why)) if why.contains("no room")), "{order:?}");
+    assert!(
+        matches!(&order, Some(CopyOrder::Failed(why)) if why.contains("no space")),
+        "{order:?}"
+    );
     assert_eq!(generation, live);
-    assert_eq!(events(&world, 2).0, 1, "nobody wants it any more");
-    assert_eq!(world.machines[2].files[&log].incoming, None, "what came of it takes no room");
-    // Another one is another matter.
+    assert_eq!(events(&world, 2).0, 1, "a failed request must not be retried");
+    assert_eq!(world.machines[2].files[&log].incoming, None, "the partly received file is deleted");
+    // A new request starts afresh.
     world.command(2, order_all());
     assert_eq!(own(&world).order, Some(CopyOrder::Stands));
     assert!(world.until(SECOND * 10, |w| own(w).generation > live), "{world:?}");
     assert_eq!(own(&world).order, None);
 }
 
-/// It waited for a coordinator, and the shard has another owner by now.
+/// The request waited for a coordinator, and the shard has a new owner by now.
 #[test]
-fn whoever_does_not_own_a_shard_any_more_does_not_ask_for_online() {
+fn deposed_owner_does_not_mark_a_copy_online() {
     let (mut world, log) = with_rows(60, 2);
     let leads = |w: &World, at: usize| w.node(at).shard(log).unwrap().log().is_leader();
     let deposed = (0..2).find(|at| !leads(&world, *at)).unwrap();
@@ -238,7 +245,7 @@ fn whoever_does_not_own_a_shard_any_more_does_not_ask_for_online() {
     }
 }
 
-/// Whether more than half of a full copy has come.
+/// Whether more than half of a snapshot has been received.
 fn has_half(world: &World, at: usize, log: LogId) -> bool {
     let report = world.node(at).status(world.now).copies.into_iter();
     let mut own = report.filter(|(of, node, _)| *of == log && *node == world.id(at));
@@ -249,7 +256,7 @@ fn has_half(world: &World, at: usize, log: LogId) -> bool {
 }
 
 #[test]
-fn a_copy_whose_received_part_takes_a_minute_to_read_is_gone_on_with() {
+fn transfer_resumes_even_if_rereading_the_partial_file_is_slow() {
     let (mut world, log) = with_rows(200, 2);
     world.machines[2].files.clear();
     world.start(2);
@@ -261,19 +268,19 @@ fn a_copy_whose_received_part_takes_a_minute_to_read_is_gone_on_with() {
     world.run(SECOND);
     world.machines[2].filing = super::world::STEP;
     world.run(SECOND * 50);
-    assert!(!whole(&world, 2, log), "it is still being read");
+    assert!(!whole(&world, 2, log), "the partial file is still being read");
     assert!(world.until(SECOND * 15, |w| whole(w, 2, log)), "{world:?}");
     let (began, failed, copies) = events(&world, 2);
     assert_eq!((began, failed), (2, 0));
     let (kept, bytes) = copies[0];
     assert!(kept * 3 > bytes, "{kept} of {bytes}");
-    // Nobody needs the file any more.
+    // The export is deleted once it is no longer needed.
     world.run(SECOND * 40);
     assert!(world.machines.iter().all(|m| m.files[&log].exports.is_empty()));
 }
 
 #[test]
-fn a_donor_that_dies_is_replaced_and_what_came_from_it_stays() {
+fn transfer_resumes_from_another_donor_after_a_crash() {
     reaches!(CopyResumed);
     let (mut world, log) = with_rows(200, 2);
     world.machines[2].files.clear();
@@ -285,7 +292,7 @@ fn a_donor_that_dies_is_replaced_and_what_came_from_it_stays() {
     });
     let donor = (0..2).find(|m| Some(world.id(*m)) == donor).unwrap();
     let owner = world.node(2).shard(log).unwrap().log().leader();
-    assert_ne!(owner, Some(world.id(donor)), "the owner has enough to do");
+    assert_ne!(owner, Some(world.id(donor)), "the owner is not the preferred donor");
     world.kill(donor);
     assert!(world.until(SECOND * 8, |w| whole(w, 2, log)), "{world:?}");
     let (began, failed, copies) = events(&world, 2);
@@ -296,7 +303,7 @@ fn a_donor_that_dies_is_replaced_and_what_came_from_it_stays() {
 }
 
 #[test]
-fn writes_go_on_while_a_copy_is_fetched_and_are_in_it() {
+fn writes_continue_during_a_transfer_and_reach_the_new_copy() {
     let (mut world, log) = with_rows(200, 2);
     world.machines[2].files.clear();
     world.start(2);
@@ -313,7 +320,7 @@ fn writes_go_on_while_a_copy_is_fetched_and_are_in_it() {
 }
 
 #[test]
-fn a_copy_that_is_copied_aside_for_long_is_given_though_its_log_moves_on() {
+fn slow_export_completes_although_the_log_advances() {
     let (mut world, log) = with_rows(60, 2);
     for machine in &mut world.machines {
         machine.keep_little_log();
@@ -335,10 +342,10 @@ fn a_copy_that_is_copied_aside_for_long_is_given_though_its_log_moves_on() {
         key += 1;
     }
     assert!(whole(&world, 2, log), "{world:?}");
-    assert_eq!(events(&world, 2).1, 0, "nobody has failed");
+    assert_eq!(events(&world, 2).1, 0, "no transfer fails");
     world.run(SECOND * 2);
     assert_eq!(keys(&world, 2, log), keys(&world, 0, log));
-    // What was kept for it is let go of.
+    // The log retained for the transfer is compacted afterwards.
     for key in 2000..2010 {
         assert!(done(&write(&mut world, 0, insert(key))));
         world.run(SECOND);
@@ -351,7 +358,7 @@ fn a_copy_that_is_copied_aside_for_long_is_given_though_its_log_moves_on() {
 }
 
 #[test]
-fn a_snapshot_that_is_of_no_use_is_removed() {
+fn unusable_export_is_refused_and_deleted() {
     use crate::copies::{CopyAnswer, CopyCall, CopyMessage, Outgoing, OutgoingStep};
     use crate::engine::Position;
     let now = crate::Time::from_millis(1000);
@@ -375,7 +382,7 @@ fn a_snapshot_that_is_of_no_use_is_removed() {
 }
 
 #[test]
-fn a_donor_whose_disk_hangs_sends_those_who_wait_to_others() {
+fn donor_with_a_hung_disk_refuses_its_receivers() {
     use crate::copies::{CopyMessage, Outgoing, OutgoingStep};
     use crate::engine::Position;
     let second = |at: u64| crate::Time::from_millis(at * 1000);
@@ -392,7 +399,7 @@ fn a_donor_whose_disk_hangs_sends_those_who_wait_to_others() {
     let (first, other) = ((crate::NodeId(7), 1), (crate::NodeId(8), 1));
     let mut given = Outgoing::new(3, (Generation(1), Index(5)), 64, second(0));
     given.ask(second(0), first);
-    // It takes long and gets on.
+    // The export is slow but makes progress.
     for at in 1..60 {
         given.tick(second(at));
         assert_eq!(told(&mut given).last(), Some(&"wait"), "{at}");
@@ -400,22 +407,22 @@ fn a_donor_whose_disk_hangs_sends_those_who_wait_to_others() {
             given.on_growth(second(at));
         }
     }
-    // It hangs: whoever waits is told, and whoever asks then.
+    // The export hangs: both the waiting receiver and a new one are refused.
     (60..90).for_each(|at| given.tick(second(at)));
     let all = told(&mut given);
     assert!(all.ends_with(&["wait", "no"]), "{all:?}");
     given.end(first);
     given.ask(second(90), other);
     assert_eq!(told(&mut given), ["no"]);
-    assert!(!given.is_over(), "the next to ask would have another thread hang");
-    // The disk is back.
+    assert!(!given.is_over(), "a new export would block another thread");
+    // The disk recovers.
     given.on_made(Some(crate::raft::Snapshot::default()), Position::default(), 100);
     given.ask(second(91), other);
     assert_eq!(told(&mut given), ["here"]);
 }
 
 #[test]
-fn what_a_server_has_said_of_its_copies_is_forgotten_when_it_is_gone() {
+fn reports_of_a_removed_server_are_forgotten() {
     let (mut world, log) = online_with_rows(&Settings::default());
     let gone = world.id(2);
     let told = |w: &World, at: usize| {
@@ -432,7 +439,7 @@ fn what_a_server_has_said_of_its_copies_is_forgotten_when_it_is_gone() {
 }
 
 #[test]
-fn a_disk_that_is_full_delays_a_copy_and_loses_nothing() {
+fn full_disk_only_delays_a_transfer() {
     let (mut world, log) = with_rows(60, 2);
     world.machines[2].files.clear();
     world.start(2);
@@ -443,14 +450,14 @@ fn a_disk_that_is_full_delays_a_copy_and_loses_nothing() {
     let id = world.id(2);
     let own = report.iter().find(|(_, node, _)| *node == id).unwrap();
     assert!(matches!(&own.2.state, CopyState::Lacking(why) if why.contains("no space")), "{own:?}");
-    // The others know it too.
+    // The other servers see the same state.
     let told = world.node(0).status(world.now).copies;
     assert!(told.iter().any(|(_, node, r)| *node == id && r.state == own.2.state), "{told:?}");
     assert!(world.until(SECOND * 10, |w| whole(w, 2, log)), "{world:?}");
 }
 
 #[test]
-fn a_server_that_finds_its_copy_damaged_when_it_is_to_give_it_gets_another() {
+fn donor_that_finds_its_copy_corrupt_gets_a_new_one() {
     let (mut world, log) = with_rows(60, 2);
     let owner = (0..2).find(|at| world.node(*at).shard(log).unwrap().log().is_leader()).unwrap();
     let donor = 1 - owner;
@@ -466,9 +473,9 @@ fn a_server_that_finds_its_copy_damaged_when_it_is_to_give_it_gets_another() {
     assert_eq!(keys(&world, donor, log), keys(&world, owner, log));
 }
 
-/// A bad sector where every opening reads.
+/// Restarts a machine whose live copy fails to open, as with a bad sector in its header.
 fn make_unopenable(world: &mut World, at: usize, log: LogId) -> Generation {
-    let live = world.machines[at].disk.logs[&log].copy.expect("there is one");
+    let live = world.machines[at].disk.logs[&log].copy.expect("the copy exists");
     world.machines[at].unopenable.insert((log, live));
     world.kill(at);
     world.start(at);
@@ -476,12 +483,12 @@ fn make_unopenable(world: &mut World, at: usize, log: LogId) -> Generation {
 }
 
 #[test]
-fn a_copy_that_can_never_be_opened_is_replaced_if_others_are_whole_and_is_kept_if_none_is() {
+fn unopenable_copy_is_replaced_only_if_a_donor_exists() {
     let (mut world, log) = online_with_rows(&Settings::default());
     let at = (owner(&world, log) + 1) % 3;
     let live = make_unopenable(&mut world, at, log);
     world.run(SECOND * 25);
-    assert_eq!(world.machines[at].disk.logs[&log].copy, Some(live), "it may yet go on");
+    assert_eq!(world.machines[at].disk.logs[&log].copy, Some(live), "the copy may still recover");
     let replaced = |w: &World| whole(w, at, log) && online(w, at, "demo") == 3;
     assert!(world.until(SECOND * 15, replaced), "{world:?}");
     assert_eq!(world.machines[at].disk.logs[&log].copy, Some(live.next()));
@@ -494,7 +501,7 @@ fn a_copy_that_can_never_be_opened_is_replaced_if_others_are_whole_and_is_kept_i
     assert!(done(&write(&mut alone, 0, insert(1))));
     let live = make_unopenable(&mut alone, 0, log);
     alone.run(SECOND * 60);
-    assert!(alone.node(0).shard(log).unwrap().lack().is_some(), "it says so");
+    assert!(alone.node(0).shard(log).unwrap().lack().is_some(), "the failure is reported");
     alone.machines[0].unopenable.clear();
     alone.run(SECOND * 5);
     assert_eq!(alone.machines[0].disk.logs[&log].copy, Some(live));
@@ -504,7 +511,7 @@ fn a_copy_that_can_never_be_opened_is_replaced_if_others_are_whole_and_is_kept_i
 }
 
 #[test]
-fn an_order_for_a_whole_copy_counts_for_one_that_cannot_be_opened() {
+fn resync_replaces_an_unopenable_copy() {
     let (mut world, log) = online_with_rows(&Settings::default());
     let at = (owner(&world, log) + 1) % 3;
     let live = make_unopenable(&mut world, at, log);
@@ -515,35 +522,39 @@ fn an_order_for_a_whole_copy_counts_for_one_that_cannot_be_opened() {
 }
 
 #[test]
-fn a_copy_that_a_read_finds_damaged_is_replaced_if_another_is_whole_and_is_kept_if_none_is() {
+fn copy_found_corrupt_by_a_read_is_replaced_only_if_a_donor_exists() {
     let (mut world, log) = online_with_rows(&Settings::default());
     let at = (owner(&world, log) + 1) % 3;
     let read = |world: &mut World, at: usize| {
         let all = sql("SELECT k, v FROM t ORDER BY k", &[]);
         world.sql(at, "demo", SqlKind::Read(Consistency::Local), all);
     };
-    let live = world.machines[at].disk.logs[&log].copy.expect("there is one");
+    let live = world.machines[at].disk.logs[&log].copy.expect("the copy exists");
     world.machines[at].rotten.insert((log, live));
     world.run(SECOND);
-    assert_eq!(world.machines[at].disk.logs[&log].copy, Some(live), "nobody has looked there");
+    assert_eq!(
+        world.machines[at].disk.logs[&log].copy,
+        Some(live),
+        "the corruption is not detected yet"
+    );
     read(&mut world, at);
     let replaced = |w: &World| w.machines[at].disk.logs[&log].copy == Some(live.next());
     assert!(world.until(SECOND * 5, |w| replaced(w) && whole(w, at, log)), "{world:?}");
 
     let mut alone = with_database(1, &Defaults::default(), &Settings::default());
     let log = super::databases::log(&alone, 0, "demo");
-    let live = alone.machines[0].disk.logs[&log].copy.expect("there is one");
+    let live = alone.machines[0].disk.logs[&log].copy.expect("the copy exists");
     alone.machines[0].rotten.insert((log, live));
     read(&mut alone, 0);
     alone.run(SECOND);
-    assert!(done(&write(&mut alone, 0, insert(1))), "the rest of it is still of use");
+    assert!(done(&write(&mut alone, 0, insert(1))), "the rest of the copy stays usable");
 }
 
 #[test]
-fn copies_that_are_all_found_damaged_at_once_are_not_all_given_up() {
+fn copies_found_corrupt_together_are_not_all_discarded() {
     let (mut world, log) = online_with_rows(&Settings::default());
     for at in 0..3 {
-        let live = world.machines[at].disk.logs[&log].copy.expect("there is one");
+        let live = world.machines[at].disk.logs[&log].copy.expect("the copy exists");
         world.machines[at].rotten.insert((log, live));
     }
     for at in 0..3 {
@@ -558,10 +569,10 @@ fn copies_that_are_all_found_damaged_at_once_are_not_all_given_up() {
 }
 
 #[test]
-fn at_every_step_of_a_copy_and_of_its_swap_a_crash_leaves_a_whole_one() {
+fn crash_at_any_step_of_a_transfer_leaves_a_complete_copy() {
     for steps in 0.. {
         let (mut world, log) = with_rows(20, 2);
-        // It differs from the others: it opens, and its first entry of the log does not fit.
+        // The copy opens normally, and is then marked as diverged.
         let live = world.machines[2].disk.logs[&log].copy.unwrap();
         let old = world.machines[2].files[&log].generations[&live].clone();
         world.start(2);
@@ -576,14 +587,14 @@ fn at_every_step_of_a_copy_and_of_its_swap_a_crash_leaves_a_whole_one() {
         let named = machine.disk.logs[&log].copy.unwrap();
         let files = &machine.files[&log];
         let held = files.generations.get(&named);
-        let held = held.unwrap_or_else(|| panic!("step {steps}: what is named is not there"));
+        let held = held.unwrap_or_else(|| panic!("step {steps}: the live generation is missing"));
         assert!(held.table("t").len() >= old.table("t").len(), "step {steps}");
         world.start(2);
         assert!(world.until(SECOND * 8, |w| whole(w, 2, log)), "step {steps}: {world:?}");
         world.run(SECOND * 12);
         assert_eq!(keys(&world, 2, log), keys(&world, 0, log), "step {steps}");
         let files = &world.machines[2].files[&log];
-        assert_eq!(files.generations.len(), 1, "what is not live is put away");
+        assert_eq!(files.generations.len(), 1, "old generations are archived");
         assert_eq!(files.incoming, None);
         if finished {
             assert_eq!(files.backups.len(), 1);
@@ -593,9 +604,10 @@ fn at_every_step_of_a_copy_and_of_its_swap_a_crash_leaves_a_whole_one() {
     }
 }
 
-/// Seed 9741282: it came back with the database listed, its copy gone, and the cluster was recovered from it.
+/// Regression for seed 9741282: a node restarted with the database listed but its copy archived,
+/// and the cluster was recovered from that node.
 #[test]
-fn a_copy_is_put_away_only_when_the_drop_is_durable() {
+fn copy_is_archived_only_after_the_drop_is_durable() {
     for keep in 0..4 {
         let (mut world, log) = online_with_rows(&Settings::default());
         let copies = |w: &World| w.machines[2].files[&log].generations.len();
@@ -613,7 +625,7 @@ fn a_copy_is_put_away_only_when_the_drop_is_durable() {
 }
 
 #[test]
-fn what_has_come_of_a_copy_outlives_a_restart_beside_one_that_opens() {
+fn partly_received_snapshot_survives_a_restart() {
     let (mut world, log) = with_rows(60, 2);
     for machine in 0..2 {
         world.machines[machine].keep_little_log();
@@ -628,7 +640,7 @@ fn what_has_come_of_a_copy_outlives_a_restart_beside_one_that_opens() {
     world.start(2);
     assert!(world.until(SECOND * 5, |w| has_half(w, 2, log)), "{world:?}");
     world.kill(2);
-    // It hears of the others late.
+    // The node reconnects only after its first file cleanup.
     world.cut(0, 2);
     world.cut(1, 2);
     world.start(2);
@@ -639,11 +651,14 @@ fn what_has_come_of_a_copy_outlives_a_restart_beside_one_that_opens() {
     assert!(kept * 3 > bytes, "{kept} of {bytes}");
     assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{world:?}");
     world.run(SECOND * 20);
-    assert_eq!(world.machines[2].files[&log].incoming, None, "what nobody needs any more goes");
+    assert_eq!(
+        world.machines[2].files[&log].incoming, None,
+        "the partial file is deleted afterwards"
+    );
 }
 
 #[test]
-fn a_copy_that_is_all_here_does_without_its_donor() {
+fn fully_received_snapshot_no_longer_needs_its_donor() {
     use crate::copies::{
         ChunkData, CopyAnswer, CopyCall, CopyMessage, CopyRefusal, FileShape, Goal, Incoming,
         IncomingStep,
@@ -667,7 +682,7 @@ fn a_copy_that_is_all_here_does_without_its_donor() {
 }
 
 #[test]
-fn a_copy_that_was_away_for_long_comes_online_when_it_has_really_caught_up() {
+fn lagging_copy_comes_online_only_when_caught_up() {
     let (mut world, log) = online_with_rows(&Settings::default());
     world.kill(2);
     let away = |w: &World| online(w, 0, "demo") == 2;
@@ -675,7 +690,7 @@ fn a_copy_that_was_away_for_long_comes_online_when_it_has_really_caught_up() {
     for key in 1000..1300 {
         assert!(done(&write(&mut world, 0, insert(key))));
     }
-    // It applies twice as fast as others write.
+    // The copy applies twice as fast as the leader writes.
     world.machines[2].config.shards.as_mut().unwrap().apply_max = 4;
     world.machines[2].engine = Duration::from_millis(100);
     world.start(2);
@@ -694,7 +709,7 @@ fn a_copy_that_was_away_for_long_comes_online_when_it_has_really_caught_up() {
 }
 
 #[test]
-fn the_files_of_a_dropped_database_go_to_the_backups() {
+fn files_of_a_dropped_database_are_archived() {
     use crate::configuration::ConfigCommand;
     let (mut world, log) = with_rows(5, 2);
     let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
@@ -710,13 +725,13 @@ fn the_files_of_a_dropped_database_go_to_the_backups() {
 }
 
 #[test]
-fn the_log_of_a_dropped_database_goes_only_when_its_files_are_put_away() {
+fn log_of_a_dropped_database_is_deleted_only_after_archiving() {
     use crate::configuration::ConfigCommand;
     for killed in [false, true] {
         let (mut world, log) = online_with_rows(&Settings::default());
         let full = Fault::Full("no space for a backup".into());
         world.machines[0].files.get_mut(&log).unwrap().fail = Some(full);
-        // It dies while its files wait to be put away, and is told that they cannot be.
+        // Archiving fails on machine 0 and is slow on machine 1.
         world.machines[1].filing = SECOND * 2;
         let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
         world.command(0, Command::Change(drop));
@@ -743,7 +758,7 @@ fn the_log_of_a_dropped_database_goes_only_when_its_files_are_put_away() {
 }
 
 #[test]
-fn what_could_not_be_put_away_beside_a_live_copy_is_put_away_later() {
+fn failed_cleanup_of_old_generations_is_retried() {
     let (mut world, log) = online_with_rows(&Settings::default());
     let live = world.machines[2].disk.logs[&log].copy;
     world.distrust(2, log);
@@ -757,7 +772,7 @@ fn what_could_not_be_put_away_beside_a_live_copy_is_put_away_later() {
 }
 
 #[test]
-fn reads_of_a_copy_that_is_being_fetched_are_served_by_another() {
+fn reads_are_forwarded_while_the_local_copy_is_being_fetched() {
     let (mut world, log) = with_rows(200, 2);
     world.machines[2].files.clear();
     world.start(2);
@@ -772,7 +787,7 @@ fn reads_of_a_copy_that_is_being_fetched_are_served_by_another() {
 }
 
 #[test]
-fn a_new_server_fetches_a_copy_that_is_large_and_takes_the_log_of_one_that_is_small() {
+fn new_server_uses_a_snapshot_only_for_a_long_log() {
     for (rows, whole_copies) in [(50, 0), (1100, 1)] {
         let mut world = with_database(2, &Defaults::default(), &Settings::default());
         let log = log(&world, 0, "demo");
@@ -791,13 +806,13 @@ fn a_new_server_fetches_a_copy_that_is_large_and_takes_the_log_of_one_that_is_sm
         assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{rows}: {world:?}");
         assert_eq!(events(&world, late).2.len(), whole_copies, "{rows}");
         assert_eq!(keys(&world, late, log), keys(&world, 0, log));
-        // It goes on as any copy does.
+        // The new copy accepts writes.
         assert!(done(&write(&mut world, late, insert(1_000_000))));
     }
 }
 
 #[test]
-fn a_new_server_takes_the_log_if_nobody_gives_it_a_copy() {
+fn new_server_replays_the_log_if_no_donor_can_export() {
     reaches!(DonorRefused, BlankTakesLog);
     let mut world = with_database(2, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
@@ -816,13 +831,13 @@ fn a_new_server_takes_the_log_if_nobody_gives_it_a_copy() {
 }
 
 #[test]
-fn files_that_take_their_time_are_waited_for_and_a_silent_donor_is_not() {
+fn slow_local_disk_is_awaited_but_a_silent_donor_is_not() {
     reaches!(DonorSilent);
     use crate::copies::{CopyAnswer, CopyMessage, FileShape, Goal, Incoming, IncomingStep};
     let goal = || Goal::Copy { generation: Generation(2), at_least: crate::Index(5) };
     let start = |now| Incoming::new((1, crate::NodeId(7)), goal(), None, now);
     let second = |n: u64| crate::Time::from_millis(n * 1000);
-    // Nothing comes.
+    // The donor never responds.
     let mut silent = start(second(0));
     while silent.next_step().is_some() {}
     silent.tick(second(4));
@@ -830,7 +845,7 @@ fn files_that_take_their_time_are_waited_for_and_a_silent_donor_is_not() {
     silent.tick(second(6));
     let steps: Vec<_> = std::iter::from_fn(|| silent.next_step()).collect();
     assert!(steps.iter().any(|s| matches!(s, IncomingStep::DonorFailed { .. })), "{steps:?}");
-    // It is offered, and the own disk needs a minute to get ready.
+    // The donor offers a snapshot, and the local disk takes a minute to prepare.
     let mut slow = start(second(0));
     let base = Box::new(crate::raft::Snapshot { index: crate::Index(9), ..Default::default() });
     let shape = FileShape { bytes: 100, chunk: 64 };
@@ -839,18 +854,18 @@ fn files_that_take_their_time_are_waited_for_and_a_silent_donor_is_not() {
     for n in 2..60 {
         slow.tick(second(n));
         assert!(slow.next_step().is_none());
-        assert!(slow.next() > second(n), "it is not looked at again and again");
+        assert!(slow.next() > second(n), "the receiver must not busy-poll");
     }
     slow.on_answer(second(60), CopyAnswer::Receiving { transfer: 1, known: Vec::new() });
     let asked = std::iter::from_fn(|| slow.next_step()).count();
-    assert_eq!(asked, 2, "both chunks are asked for");
+    assert_eq!(asked, 2, "both chunks are requested");
 }
 
 #[test]
-fn a_copy_that_holds_nothing_is_not_fetched_for_ever_from_others_that_hold_nothing() {
+fn empty_copy_stops_fetching_from_donors_without_data() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
-    // A log may be long and all of it without content.
+    // The log has entries, but a snapshot may still cover none of them.
     assert!(world.node(0).shard(log).unwrap().applied() > Index::ZERO);
     let late = world.add("late", Defaults::default());
     let limits = ShardLimits { blank_worth: 1, ..ShardLimits::default() };
@@ -861,7 +876,7 @@ fn a_copy_that_holds_nothing_is_not_fetched_for_ever_from_others_that_hold_nothi
 }
 
 #[test]
-fn a_copy_that_is_out_of_use_and_votes_is_mended() {
+fn offline_copy_that_votes_is_repaired() {
     let (mut world, log) = online_with_rows(&Settings::default());
     let node = world.node(2).id();
     world.command(0, Command::Change(ConfigCommand::SetOffline { log, node, offline: true }));
@@ -870,20 +885,20 @@ fn a_copy_that_is_out_of_use_and_votes_is_mended() {
     world.machines[2].files.clear();
     world.start(2);
     assert!(world.until(SECOND * 20, |w| whole(w, 2, log)), "{world:?}");
-    // With another one gone its vote is needed.
+    // With another server down, its vote is needed.
     world.kill(1);
     world.run(SECOND * 2);
     assert!(done(&write(&mut world, 0, insert(100))));
 }
 
 #[test]
-fn what_is_only_left_in_a_copy_that_is_out_of_use_is_given_from_there() {
+fn offline_copy_is_the_donor_when_no_other_has_the_data() {
     let (mut world, log) = online_with_rows(&Settings::default());
     let node = world.node(0).id();
     let offline = ConfigCommand::SetOffline { log, node, offline: true };
     world.command(0, Command::Change(offline));
     assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 2), "{world:?}");
-    // All that is in use is lost.
+    // Every online copy is lost.
     for machine in 1..3 {
         world.kill(machine);
         world.machines[machine].files.clear();
@@ -898,7 +913,7 @@ fn what_is_only_left_in_a_copy_that_is_out_of_use_is_given_from_there() {
 }
 
 #[test]
-fn without_deployment_a_copy_that_was_part_of_the_log_is_mended_and_none_is_made() {
+fn without_auto_deploy_members_are_repaired_but_no_copy_is_added() {
     let settings = Settings { auto_deploy: false, ..Settings::default() };
     let (mut world, log) = online_with_rows(&settings);
     world.run(SECOND);
@@ -916,7 +931,7 @@ fn without_deployment_a_copy_that_was_part_of_the_log_is_mended_and_none_is_made
 }
 
 #[test]
-fn a_shard_moves_to_a_server_that_holds_nothing_though_its_log_begins_late() {
+fn shard_with_a_compacted_log_moves_to_an_empty_server() {
     let (mut world, log) = with_rows(60, 2);
     world.start(2);
     let late = world.add("late", Defaults::default());
@@ -950,7 +965,7 @@ fn a_shard_moves_to_a_server_that_holds_nothing_though_its_log_begins_late() {
     world.start(late);
     assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2, late])), "{world:?}");
     assert!(world.node(late).shard(log).is_none());
-    // All who hold it lose their place at once.
+    // All current holders lose their placement at once.
     place(&mut world, &["late"]);
     let only = |w: &World| {
         let log = w.machines[late].node.as_ref().and_then(|node| node.shard(log));
@@ -961,9 +976,9 @@ fn a_shard_moves_to_a_server_that_holds_nothing_though_its_log_begins_late() {
     assert!(done(&write(&mut world, 0, insert(1000))));
 }
 
-/// Those who are to have it vote already, so that the log does without its vote at once.
+/// The remaining servers already vote, so the log excludes the removed server immediately.
 #[test]
-fn who_is_taken_out_gives_first_what_only_it_holds() {
+fn removed_server_first_transfers_the_only_complete_copy() {
     let (mut world, log) = online_with_rows(&Settings::default());
     for machine in &mut world.machines {
         let shards = machine.config.shards.as_mut().unwrap();
@@ -985,7 +1000,7 @@ fn who_is_taken_out_gives_first_what_only_it_holds() {
     }
     (1..3).for_each(|machine| world.start(machine));
     world.run(SECOND);
-    assert!((1..3).all(|machine| !whole(&world, machine, log)), "they have it already");
+    assert!((1..3).all(|machine| !whole(&world, machine, log)), "the transfers finished too early");
     configure(&mut world, 0, places(&["n1", "n2"]));
     world.run(SECOND / 5);
     world.command(0, Command::RemoveServer { server: "n0".to_owned() });
@@ -996,7 +1011,7 @@ fn who_is_taken_out_gives_first_what_only_it_holds() {
 }
 
 #[test]
-fn what_is_put_away_beside_a_live_copy_is_never_the_one_that_is_about_to_take_its_place() {
+fn cleanup_never_archives_a_generation_that_is_being_installed() {
     let mut swapped = 0;
     for opening in (500..3_000).step_by(100).map(Duration::from_millis) {
         let mut world = with_database(3, &Defaults::default(), &Settings::default());
@@ -1012,7 +1027,7 @@ fn what_is_put_away_beside_a_live_copy_is_never_the_one_that_is_about_to_take_it
             assert!(done(&write(&mut world, 0, insert(key))));
         }
         let late = world.add("late", Defaults::default());
-        // Its empty copy is open at last while the whole one is being put in its place.
+        // The empty copy finishes opening while the snapshot is being installed.
         world.machines[late].engine = opening;
         world.machines[late].filing = Duration::from_millis(400);
         world.start(late);
@@ -1022,16 +1037,16 @@ fn what_is_put_away_beside_a_live_copy_is_never_the_one_that_is_about_to_take_it
             let live = world.machines[late].disk.logs.get(&log).and_then(|held| held.copy);
             let Some(live) = live else { continue };
             let there = world.machines[late].files[&log].generations.contains_key(&live);
-            assert!(there, "{live:?} is recorded and put away, opened after {opening:?}");
+            assert!(there, "{live:?} is live but was archived; opening took {opening:?}");
         }
         let live = world.machines[late].disk.logs[&log].copy;
         swapped += usize::from(live == Some(Generation(2)));
     }
-    assert!(swapped > 10, "a whole copy came in {swapped} of the runs");
+    assert!(swapped > 10, "a snapshot was installed in only {swapped} runs");
 }
 
 #[test]
-fn a_copy_with_a_slower_disk_comes_online_and_votes_while_writes_go_on() {
+fn copy_on_a_slower_disk_comes_online_under_continuous_writes() {
     let mut world = with_database(2, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     let late = world.add("n2", Defaults::default());
@@ -1061,7 +1076,7 @@ fn a_copy_with_a_slower_disk_comes_online_and_votes_while_writes_go_on() {
 }
 
 #[test]
-fn an_owner_that_cannot_write_its_copy_does_not_get_the_shard_back() {
+fn owner_with_a_full_disk_does_not_regain_the_shard() {
     let (mut world, log) = online_with_rows(&Settings::default());
     world.run(SECOND * 6);
     let first = owner(&world, log);

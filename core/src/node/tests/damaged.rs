@@ -1,5 +1,5 @@
-//! Logs that cannot be read in part: what was promised by them is not known any more, so nobody may
-//! hear of them again, and the operator must.
+//! Corrupt logs: the node no longer knows what it acknowledged, so it must stop voting and report
+//! the corruption.
 
 use super::copies::{online_with_rows, with_rows};
 use super::databases::{done, insert, log, online, with_database, write};
@@ -9,9 +9,9 @@ use crate::configuration::{ConfigCommand, Defaults, Settings};
 use crate::copies::CopyState;
 use crate::{Command, Event, Index, LogId, Term};
 
-/// The store of a machine that is switched off has lost what a log held from the last entries on.
+/// Marks a stopped machine's log as corrupt and deletes its last `lost` entries.
 fn damage(world: &mut World, at: usize, log: LogId, lost: usize) {
-    let held = world.machines[at].disk.logs.get_mut(&log).expect("it has the log");
+    let held = world.machines[at].disk.logs.get_mut(&log).expect("the log exists");
     held.entries.truncate(held.entries.len() - lost);
     held.damaged = true;
 }
@@ -25,7 +25,7 @@ fn told(world: &World, at: usize) -> Vec<LogId> {
 }
 
 #[test]
-fn a_damaged_log_of_a_shard_is_told_and_its_copy_is_not_called_online() {
+fn corrupt_shard_log_is_reported_and_its_copy_is_not_online() {
     let (mut world, log) = with_rows(20, 2);
     damage(&mut world, 2, log, 5);
     world.start(2);
@@ -43,8 +43,8 @@ fn a_damaged_log_of_a_shard_is_told_and_its_copy_is_not_called_online() {
 }
 
 #[test]
-fn the_copy_of_a_damaged_log_is_left_as_it_is() {
-    // Behind another copy the log would begin anew, with less in it than was promised.
+fn copy_with_a_corrupt_log_is_not_replaced() {
+    // Installing a snapshot would restart the log with less than the node has acknowledged.
     let (mut world, log) = with_rows(20, 2);
     damage(&mut world, 2, log, 5);
     let before = world.machines[2].disk.logs[&log].clone();
@@ -55,18 +55,18 @@ fn the_copy_of_a_damaged_log_is_left_as_it_is() {
     assert!(!world.machines[2].events.iter().any(began), "{:?}", world.machines[2].events);
     let after = &world.machines[2].disk.logs[&log];
     assert_eq!(after.snapshot.index, before.snapshot.index);
-    assert_eq!(after.hard_state, before.hard_state, "and it writes nothing");
+    assert_eq!(after.hard_state, before.hard_state, "the hard state is unchanged");
 }
 
 #[test]
-fn whoever_abstains_tells_of_owners_in_the_terms_that_are_theirs() {
+fn abstaining_node_reports_owners_with_the_correct_term() {
     let (mut world, log) = online_with_rows(&Settings::default());
     world.kill(2);
     damage(&mut world, 2, log, 5);
     world.start(2);
     world.run(SECOND * 2);
     let owner = world.node(0).shard(log).and_then(|shard| shard.log().leader()).expect("led");
-    let owner = (0..2).find(|at| world.id(*at) == owner).expect("one that is sound");
+    let owner = (0..2).find(|at| world.id(*at) == owner).expect("the owner is a healthy server");
     world.kill(owner);
     world.start(owner);
     world.run(SECOND * 5);
@@ -86,7 +86,7 @@ fn whoever_abstains_tells_of_owners_in_the_terms_that_are_theirs() {
 }
 
 #[test]
-fn whoever_cannot_read_all_of_the_configuration_begins_no_log_anew() {
+fn node_with_a_corrupt_config_log_initializes_no_shard_log() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     for key in 0..10 {
         assert!(done(&write(&mut world, 0, insert(key))));
@@ -100,7 +100,7 @@ fn whoever_cannot_read_all_of_the_configuration_begins_no_log_anew() {
     assert!(world.until(SECOND * 3, |w| w.machines[0].replies.contains_key(&id) && gone(w)));
     world.run(SECOND * 2);
     world.kill(2);
-    // What it can read speaks of the database; of its log nothing is left.
+    // The readable part of the configuration log still lists the database, whose log is deleted.
     let held = &mut world.machines[2].disk;
     held.logs.retain(|held, _| *held == LogId::CONFIGURATION);
     held.logs.insert(LogId::CONFIGURATION, made);
@@ -112,12 +112,12 @@ fn whoever_cannot_read_all_of_the_configuration_begins_no_log_anew() {
 }
 
 #[test]
-fn with_the_configuration_damaged_no_log_of_a_shard_is_trusted() {
+fn corrupt_config_log_marks_all_shard_logs_corrupt() {
     let (mut world, log) = with_rows(20, 2);
     damage(&mut world, 2, LogId::CONFIGURATION, 1);
     world.start(2);
     world.run(SECOND * 5);
     assert_eq!(told(&world, 2), [LogId::CONFIGURATION, log]);
-    let held = world.node(2).shard(log).expect("it is open").log();
+    let held = world.node(2).shard(log).expect("the shard is open").log();
     assert!(held.abstains() && held.commit() > Index::ZERO);
 }

@@ -1,4 +1,4 @@
-//! Databases on whole nodes: made on one, written through any, held by all.
+//! Databases on complete nodes: creation, routing, replication, failover and recovery.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +54,7 @@ fn read(world: &mut World, at: usize, consistency: Consistency) -> Vec<Vec<Value
 
 pub(super) fn answer(world: &mut World, at: usize, id: CommandId) -> Reply {
     let told = world.until(SECOND * 8, |w| w.machines[at].answers.contains_key(&id));
-    assert!(told, "no answer: {world:?}");
+    assert!(told, "no reply: {world:?}");
     world.machines[at].answers[&id].clone()
 }
 
@@ -67,14 +67,14 @@ fn create_demo(rules: DatabaseRules) -> ConfigCommand {
     ConfigCommand::CreateDatabase { name: "demo".to_owned(), id: DatabaseId(7), rules }
 }
 
-/// A cluster with the database `demo`, whose table is there.
+/// A cluster with the database `demo` and its table.
 pub(super) fn with_database(count: usize, defaults: &Defaults, settings: &Settings) -> World {
     let mut world = cluster(count, defaults);
     make_demo(&mut world, count - 1, settings);
     world
 }
 
-/// Makes the database `demo` by way of one machine, and its table.
+/// Creates the database `demo` through machine `at`, and then its table.
 pub(super) fn make_demo(world: &mut World, at: usize, settings: &Settings) {
     let create = create_demo(DatabaseRules { settings: settings.clone(), shards: BTreeMap::new() });
     let id = world.command(at, Command::Change(create));
@@ -84,7 +84,7 @@ pub(super) fn make_demo(world: &mut World, at: usize, settings: &Settings) {
 }
 
 #[test]
-fn what_was_shown_of_a_database_is_kept_until_it_is_dropped() {
+fn read_watermark_is_kept_until_the_database_is_dropped() {
     let mut world = with_database(1, &Defaults::default(), &Settings::default());
     assert!(done(&write(&mut world, 0, insert(1))));
     let document = world.node(0).configuration().unwrap().clone();
@@ -96,13 +96,13 @@ fn what_was_shown_of_a_database_is_kept_until_it_is_dropped() {
     };
     let (id, rules) = (DatabaseId(8), Box::default());
     change(&mut world, ConfigCommand::CreateDatabase { name: "other".to_owned(), id, rules });
-    assert!(shown(&world), "another change is no reason");
+    assert!(shown(&world), "an unrelated change keeps the watermark");
     change(&mut world, ConfigCommand::DropDatabase { name: "demo".to_owned() });
     assert!(!shown(&world));
 }
 
 #[test]
-fn a_database_made_on_one_node_is_written_through_any_and_is_on_all() {
+fn database_is_writable_through_any_node_and_replicated_to_all() {
     for count in [1, 2, 3, 5] {
         let mut world = with_database(count, &Defaults::default(), &Settings::default());
         for (at, key) in (0..count).zip(1..) {
@@ -122,7 +122,7 @@ fn a_database_made_on_one_node_is_written_through_any_and_is_on_all() {
 }
 
 #[test]
-fn a_server_that_joins_later_gets_the_database_and_a_vote_in_its_log() {
+fn late_joiner_gets_a_copy_and_a_vote() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     for key in 0..50 {
         assert!(done(&write(&mut world, 0, insert(key))));
@@ -142,7 +142,7 @@ fn a_server_that_joins_later_gets_the_database_and_a_vote_in_its_log() {
 }
 
 #[test]
-fn a_killed_owner_is_followed_by_another_and_nothing_acknowledged_is_lost() {
+fn owner_failover_loses_no_acknowledged_write() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     let owner = owner(&world, log);
@@ -175,11 +175,11 @@ pub(super) fn owner(world: &World, log: LogId) -> usize {
         let node = world.machines[*n].node.as_ref();
         node.and_then(|node| node.shard(log)).is_some_and(crate::shard::Shard::is_owner)
     };
-    (0..world.machines.len()).find(owns).expect("somebody owns it")
+    (0..world.machines.len()).find(owns).expect("the shard has an owner")
 }
 
 #[test]
-fn a_node_that_comes_back_gets_only_what_it_missed_and_owns_its_shard_again() {
+fn returning_owner_catches_up_and_regains_its_shard() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     let first = owner(&world, log);
@@ -201,7 +201,7 @@ fn a_node_that_comes_back_gets_only_what_it_missed_and_owns_its_shard_again() {
 }
 
 #[test]
-fn half_of_two_writes_with_a_number_and_not_with_the_majority() {
+fn one_of_two_servers_writes_with_quorum_one_but_not_with_majority() {
     for (quorum, works) in [(QuorumRule::Majority, false), (QuorumRule::Count(1), true)] {
         let settings = Settings { write_quorum: quorum, ..Settings::default() };
         let mut world = with_database(2, &Defaults::default(), &settings);
@@ -227,7 +227,7 @@ fn half_of_two_writes_with_a_number_and_not_with_the_majority() {
 }
 
 #[test]
-fn of_two_dynamic_servers_the_one_that_is_left_goes_on() {
+fn survivor_of_two_dynamic_servers_keeps_running() {
     reaches!(ElectedByTieBreaker);
     let mut world = with_database(2, &dynamic(), &Settings::default());
     assert!(done(&write(&mut world, 0, insert(1))));
@@ -238,7 +238,7 @@ fn of_two_dynamic_servers_the_one_that_is_left_goes_on() {
     assert!(world.until(SECOND * 12, alone), "{world:?}");
     world.run(SECOND * 3);
     let reply = write(&mut world, stays, insert(2));
-    // The shard's tie-breaker may be the one that is gone: then nobody may decide.
+    // If the failed server was the shard's tie-breaker, the shard has no quorum.
     let log = log(&world, stays, "demo");
     let shard_tie = world.node(stays).shard(log).unwrap().log().membership().incoming.tie_breaker;
     if shard_tie == Some(world.id(stays)) {
@@ -257,7 +257,7 @@ fn of_two_dynamic_servers_the_one_that_is_left_goes_on() {
 }
 
 #[test]
-fn each_shard_is_only_where_it_belongs_and_works_while_its_holders_do() {
+fn shards_follow_their_placement_and_fail_independently() {
     use crate::configuration::ShardRules;
     let mut world = World::new();
     for name in ["usa", "europe", "china"] {
@@ -298,7 +298,7 @@ fn each_shard_is_only_where_it_belongs_and_works_while_its_holders_do() {
         world.input(at, crate::Input::Sql { id, request });
         answer(world, at, id)
     };
-    // Written through one that holds nothing of it.
+    // The write goes through a node without a copy.
     assert!(done(&create_in(&mut world, 2, "client_europe")));
     world.kill(1);
     world.run(SECOND);
@@ -308,15 +308,15 @@ fn each_shard_is_only_where_it_belongs_and_works_while_its_holders_do() {
         matches!(&reply, Reply::Failed(ShardError::NoQuorum { missing: m, .. }) if *m == missing),
         "{reply:?}"
     );
-    assert!(done(&create_in(&mut world, 2, "client_china")), "the others work");
+    assert!(done(&create_in(&mut world, 2, "client_china")), "other shards are unaffected");
 }
 
 #[test]
-fn a_replica_serves_reads_and_neither_votes_nor_owns() {
+fn replica_serves_reads_but_neither_votes_nor_owns() {
     let roles = [("*".to_owned(), Role::Master), ("n2".to_owned(), Role::Replica)];
     let defaults = Defaults { roles: roles.into(), ..Defaults::default() };
     let mut world = with_database(3, &defaults, &Settings::default());
-    assert!(done(&write(&mut world, 2, insert(1))), "it passes writes on");
+    assert!(done(&write(&mut world, 2, insert(1))), "a replica forwards writes");
     world.run(SECOND);
     assert_eq!(read(&mut world, 2, Consistency::Local).len(), 1);
     let log = log(&world, 0, "demo");
@@ -325,7 +325,7 @@ fn a_replica_serves_reads_and_neither_votes_nor_owns() {
 }
 
 #[test]
-fn what_is_not_there_is_named() {
+fn unknown_database_is_named_in_the_error() {
     let mut world = with_database(1, &Defaults::default(), &Settings::default());
     let id = world.sql(0, "nothing", SqlKind::Write, insert(1));
     let reply = answer(&mut world, 0, id);
@@ -334,7 +334,7 @@ fn what_is_not_there_is_named() {
 }
 
 #[test]
-fn a_dropped_database_is_gone_and_one_of_the_same_name_begins_empty() {
+fn recreated_database_starts_empty() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     assert!(done(&write(&mut world, 0, insert(1))));
     let old = log(&world, 0, "demo");
@@ -344,7 +344,7 @@ fn a_dropped_database_is_gone_and_one_of_the_same_name_begins_empty() {
     let create = ConfigCommand::create_database("demo", DatabaseId(8));
     world.command(2, Command::Change(create));
     world.run(SECOND);
-    // It is on the disks until these are sure to know that the database is gone.
+    // The old log is deleted once the drop is durable.
     assert!((0..3).all(|n| !world.machines[n].disk.logs.contains_key(&old)));
     assert_ne!(log(&world, 0, "demo"), old);
     let table = write(&mut world, 0, sql("CREATE TABLE t (k INTEGER PRIMARY KEY, v)", &[]));
@@ -353,7 +353,7 @@ fn a_dropped_database_is_gone_and_one_of_the_same_name_begins_empty() {
 }
 
 #[test]
-fn servers_that_stop_hand_their_shards_over() {
+fn stopping_server_hands_over_its_shards() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     let first = owner(&world, log);
@@ -363,19 +363,19 @@ fn servers_that_stop_hand_their_shards_over() {
     let reply = write(&mut world, (first + 1) % 3, insert(1));
     assert!(done(&reply), "{reply:?}");
     let took = world.now.since(began);
-    assert!(took < SECOND / 5, "the shard was handed over before: {took:?}");
+    assert!(took < SECOND / 5, "a handover needs no election timeout: {took:?}");
 }
 
 #[test]
-fn only_servers_of_the_cluster_pass_transactions_on() {
+fn only_cluster_servers_may_forward_requests() {
     use crate::wire::{Packet, encode_packet};
     let mut world = with_database(1, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
-    // A node of the group that was never let in, for its name is taken.
+    // This node is in the group but is never admitted, because its name is taken.
     let stranger = world.add("n0", Defaults::default());
     world.start(stranger);
     world.run(SECOND * 2);
-    let (link, peer) = world.link_between(0, stranger).expect("they are linked");
+    let (link, peer) = world.link_between(0, stranger).expect("the nodes are connected");
     assert_eq!(peer, stranger);
     let timeout_ms = 1000;
     let (transaction, kind) = (insert(1), SqlKind::Write);
@@ -387,7 +387,7 @@ fn only_servers_of_the_cluster_pass_transactions_on() {
 }
 
 #[test]
-fn a_dropped_log_is_not_begun_anew_by_who_starts_with_an_older_document() {
+fn restart_with_an_older_config_does_not_reinitialize_a_dropped_log() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     for key in 0..10 {
         assert!(done(&write(&mut world, 0, insert(key))));
@@ -397,7 +397,7 @@ fn a_dropped_log_is_not_begun_anew_by_who_starts_with_an_older_document() {
     let id = world.command(0, Command::Change(drop));
     let gone = |w: &World| (0..3).all(|at| w.node(at).shard(log).is_none());
     assert!(world.until(SECOND * 3, |w| w.machines[0].replies.contains_key(&id) && gone(w)));
-    // Nobody has written yet how far the drop was committed.
+    // No node has persisted a commit index that covers the drop yet.
     (0..3).for_each(|at| world.kill(at));
     for at in 0..3 {
         let known = |w: &World| w.machines[at].disk.logs.get(&log).map(|held| held.entries.len());
@@ -410,7 +410,7 @@ fn a_dropped_log_is_not_begun_anew_by_who_starts_with_an_older_document() {
     }
     (0..3).for_each(|at| world.start(at));
     assert!(world.until(SECOND * 5, gone), "{world:?}");
-    // What is left goes when the next start knows that the database is gone.
+    // The remaining logs are deleted once a restart recovers the drop.
     world.run(SECOND * 2);
     let write =
         world.command(0, Command::Change(ConfigCommand::create_database("next", DatabaseId(9))));
@@ -423,7 +423,7 @@ fn a_dropped_log_is_not_begun_anew_by_who_starts_with_an_older_document() {
 }
 
 #[test]
-fn what_a_dropped_database_was_asked_for_is_answered() {
+fn pending_requests_fail_when_the_database_is_dropped() {
     let mut world = with_database(1, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
@@ -431,7 +431,7 @@ fn what_a_dropped_database_was_asked_for_is_answered() {
     let write = world.sql(0, "demo", SqlKind::Write, insert(1));
     let all = sql("SELECT k, v FROM t ORDER BY k", &[]);
     let read = world.sql(0, "demo", SqlKind::Read(Consistency::Linearizable), all);
-    assert!(world.node(0).shard(log).is_some(), "asked before it is gone");
+    assert!(world.node(0).shard(log).is_some(), "the requests arrive before the drop");
     assert!(world.until(SECOND, |w| w.node(0).shard(log).is_none()));
     let told = |id| world.machines[0].answers.get(&id).cloned();
     let (write, read) = (told(write), told(read));
@@ -440,7 +440,7 @@ fn what_a_dropped_database_was_asked_for_is_answered() {
 }
 
 #[test]
-fn a_read_that_the_engine_never_answers_is_answered_and_those_behind_it_at_their_deadline() {
+fn reads_time_out_when_the_engine_hangs() {
     let mut world = with_database(1, &Defaults::default(), &Settings::default());
     world.machines[0].engine = SECOND * 40;
     let timed_out = Reply::Failed(ShardError::TimedOut);
@@ -452,21 +452,21 @@ fn a_read_that_the_engine_never_answers_is_answered_and_those_behind_it_at_their
         world.run(SECOND + SECOND / 2);
         assert_eq!(world.machines[0].answers.get(&id), Some(&timed_out), "{consistency:?}");
     }
-    // It may have been run for as long as a transaction may.
+    // The executing read timed out too, after the transaction time limit.
     assert_eq!(world.machines[0].answers.get(&first), Some(&timed_out));
-    // The engine answers all the same, and nobody is told twice.
+    // The engine's late results cause no second reply.
     world.run(SECOND * 60);
     world.machines[0].engine = SECOND / 1000;
     assert!(read(&mut world, 0, Consistency::Linearizable).is_empty());
 }
 
 #[test]
-fn a_read_that_is_being_run_when_its_time_is_up_is_answered_when_it_is_done() {
+fn read_executing_at_its_deadline_is_allowed_to_finish() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     let owner = owner(&world, log);
     world.machines[owner].engine = SECOND * 8;
-    // Also for whoever has passed it on.
+    // This also holds for a forwarded read.
     for (asked, consistency) in
         [(owner, Consistency::Local), ((owner + 1) % 3, Consistency::Linearizable)]
     {
@@ -480,7 +480,7 @@ fn a_read_that_is_being_run_when_its_time_is_up_is_answered_when_it_is_done() {
 }
 
 #[test]
-fn a_database_that_is_dropped_while_it_is_begun_leaves_nothing() {
+fn database_dropped_during_log_initialization_leaves_no_log() {
     let mut world = cluster(3, &Defaults::default());
     let slow = (0..3).find(|at| !world.node(*at).is_coordinator()).unwrap();
     world.machines[slow].sync = SECOND;
@@ -491,13 +491,16 @@ fn a_database_that_is_dropped_while_it_is_begun_leaves_nothing() {
     let drop = ConfigCommand::DropDatabase { name: "demo".to_owned() };
     world.command((slow + 1) % 3, Command::Change(drop));
     assert!(world.until(SECOND * 5, |w| !held(w)));
-    assert!(!world.machines[slow].disk.logs.contains_key(&log), "it is on its way to the disk");
+    assert!(
+        !world.machines[slow].disk.logs.contains_key(&log),
+        "the first entry is not durable yet"
+    );
     world.run(SECOND * 10);
     assert!(!world.machines[slow].disk.logs.contains_key(&log));
 }
 
 #[test]
-fn while_its_static_owner_is_away_another_takes_care_and_inserts_nothing_until_it_is_back() {
+fn caretaker_rejects_inserts_while_the_static_owner_is_away() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     let first = owner(&world, log);
@@ -512,12 +515,12 @@ fn while_its_static_owner_is_away_another_takes_care_and_inserts_nothing_until_i
     };
     let id = world.command(through, Command::Change(set));
     assert!(world.until(SECOND * 3, |w| w.machines[through].replies.contains_key(&id)));
-    // Sent on until it has taken over, never refused.
+    // The write is redirected until the static owner has taken over.
     assert!(done(&write(&mut world, through, insert(1))));
     assert_eq!(owner(&world, log), fixed);
     world.kill(fixed);
     world.run(SECOND);
-    // Before the configuration knows, and after.
+    // Once before the owner is recorded as away, and once after.
     for key in [2, 3] {
         let away = Reply::Failed(ShardError::OwnerAway { owner: name.clone() });
         assert_eq!(write(&mut world, through, insert(key)), away);
@@ -547,7 +550,7 @@ fn compare(world: &mut World, at: usize) -> BTreeMap<NodeId, crate::shard::Hashe
 }
 
 #[test]
-fn copies_are_compared_from_any_node_and_who_differs_or_is_missing_is_told() {
+fn comparison_reports_diverged_and_unreachable_copies() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     for key in 0..20 {
         assert!(done(&write(&mut world, 0, insert(key))));
@@ -578,7 +581,7 @@ fn copies_are_compared_from_any_node_and_who_differs_or_is_missing_is_told() {
 }
 
 #[test]
-fn a_voter_that_has_lost_its_place_has_its_vote_after_a_restart_too() {
+fn unplaced_voter_keeps_its_vote_across_a_restart() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     let names: Vec<String> = (0..2).map(|at| format!("n{at}")).collect();
@@ -598,9 +601,9 @@ fn a_voter_that_has_lost_its_place_has_its_vote_after_a_restart_too() {
     world.start(2);
     world.run(SECOND / 2);
     let me = world.id(2);
-    let held = world.node(2).shard(log).expect("its vote may be needed");
+    let held = world.node(2).shard(log).expect("the unplaced voter reopens its log");
     assert!(held.log().membership().is_voter(me));
-    // With its vote the log goes on, and then it is let go.
+    // Its vote lets the log commit its own exclusion.
     world.start(0);
     world.run(SECOND * 3);
     world.start(1);
@@ -611,7 +614,7 @@ fn a_voter_that_has_lost_its_place_has_its_vote_after_a_restart_too() {
     assert!(world.until(SECOND * 8, gone), "{world:?}");
 }
 
-/// Three servers that have ended, with twenty rows on each; the shard's log.
+/// Three stopped servers with 20 rows each, and the shard's log id.
 fn with_all_gone() -> (World, LogId) {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     for key in 0..20 {
@@ -620,11 +623,11 @@ fn with_all_gone() -> (World, LogId) {
     world.run(SECOND);
     (0..3).for_each(|n| world.kill(n));
     let log = world.machines[2].disk.logs.keys().copied().find(|l| *l != LogId::CONFIGURATION);
-    (world, log.expect("it holds a shard"))
+    (world, log.expect("the machine holds a shard"))
 }
 
 #[test]
-fn a_survivor_that_is_recovered_owns_its_shards_with_all_that_reached_it() {
+fn recovered_survivor_owns_its_shards_with_all_its_data() {
     let (mut world, log) = with_all_gone();
     let recovery =
         crate::recover_unsafe(&world.machines[2].disk, &Default::default(), crate::ClusterId(42))
@@ -640,17 +643,17 @@ fn a_survivor_that_is_recovered_owns_its_shards_with_all_that_reached_it() {
     assert_eq!(read(&mut world, 2, Consistency::Local).len(), 21);
     let held = world.node(2).shard(log).unwrap().log();
     assert_eq!(held.membership().voters(), [world.id(2)].into());
-    // Another that comes gets everything from it.
+    // A new server gets all data from the survivor.
     let new = world.add("new", Defaults::default());
     world.start(new);
     assert!(world.until(SECOND * 8, |w| online(w, 2, "demo") == 2), "{world:?}");
     assert_eq!(keys(&world, new, log).len(), 21);
 }
 
-/// Killed between the record of a copy and the log's beginning behind it: the log is empty, and the
-/// copy, which is the only one, holds everything.
+/// The node crashed after recording a new copy but before resetting its log. The log is empty, and
+/// the only copy holds all data.
 #[test]
-fn a_survivor_whose_log_has_not_come_to_its_copy_is_recovered_with_what_the_copy_holds() {
+fn survivor_with_an_empty_log_is_recovered_from_its_copy() {
     let (mut world, log) = with_all_gone();
     let machine = &mut world.machines[2];
     let at = crate::engine::Engine::position(machine.engine(log));
@@ -658,8 +661,8 @@ fn a_survivor_whose_log_has_not_come_to_its_copy_is_recovered_with_what_the_copy
     let known = machine.disk.logs[&log].hard_state.term;
     machine.disk.logs.insert(log, crate::RecoveredLog { copy, ..Default::default() });
     let copies = [(log, at)].into();
-    let recovery =
-        crate::recover_unsafe(&machine.disk, &copies, crate::ClusterId(42)).expect("it goes on");
+    let recovery = crate::recover_unsafe(&machine.disk, &copies, crate::ClusterId(42))
+        .expect("the recovery succeeds");
     assert!(recovery.last.contains(&(log, at.index, at.term)));
     recovery.ops.iter().for_each(|op| machine.disk.apply(op));
     world.start(2);
@@ -667,14 +670,15 @@ fn a_survivor_whose_log_has_not_come_to_its_copy_is_recovered_with_what_the_copy
     assert_eq!(read(&mut world, 2, Consistency::Linearizable).len(), 20);
     let reply = write(&mut world, 2, insert(20));
     assert!(done(&reply), "{reply:?}");
-    // The others may have been some terms further: none of their entries is named like one from here.
+    // The term jumps far ahead, so no new entry shares an index and term with one on the lost
+    // servers.
     let Reply::Done { at, .. } = reply else { unreachable!() };
     assert!(at.term.0 > known.0 + 1_000_000, "{at:?}");
 }
 
-/// A frame of its log has rotted, and nobody else has the database.
+/// A frame of the log is corrupt, and no other server has the database.
 #[test]
-fn a_survivor_with_a_damaged_log_is_recovered_with_what_its_copy_holds() {
+fn survivor_with_a_corrupt_log_is_recovered_from_its_copy() {
     let (mut world, log) = with_all_gone();
     let machine = &mut world.machines[2];
     let at = crate::engine::Engine::position(machine.engine(log));
@@ -691,7 +695,7 @@ fn a_survivor_with_a_damaged_log_is_recovered_with_what_its_copy_holds() {
 }
 
 #[test]
-fn a_survivor_keeps_what_was_moving_to_servers_that_are_given_up() {
+fn survivor_keeps_a_shard_that_was_moving_to_lost_servers() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     assert!(done(&write(&mut world, 0, insert(1))));
     let next = world.add("next", Defaults::default());
@@ -712,7 +716,7 @@ fn a_survivor_keeps_what_was_moving_to_servers_that_are_given_up() {
 }
 
 #[test]
-fn the_only_holder_of_a_shard_says_what_is_wrong_with_its_copy_though_the_document_knows_it() {
+fn only_holder_of_a_failed_copy_reports_the_failure() {
     use crate::configuration::{PlaceRule, ShardRules};
     let mut world = cluster(3, &Defaults::default());
     let holder = world.node(0).configuration().unwrap().name_of(world.id(2));
@@ -728,14 +732,14 @@ fn the_only_holder_of_a_shard_says_what_is_wrong_with_its_copy_though_the_docume
     world.machines[2].files.get_mut(&log).unwrap().generations.clear();
     world.start(2);
     let known = |w: &World| online(w, 0, "demo") == 0;
-    assert!(world.until(SECOND * 10, known), "the document does not call it online any more");
+    assert!(world.until(SECOND * 10, known), "the copy is no longer recorded as online");
     world.run(SECOND * 3);
     let reply = write(&mut world, 0, insert(1));
     assert!(matches!(reply, Reply::Failed(ShardError::Unavailable(_))), "{reply:?}");
 }
 
 #[test]
-fn the_heartbeats_of_many_shards_are_one_message() {
+fn heartbeats_of_many_shards_are_coalesced() {
     use crate::configuration::ShardRules;
     let mut world = cluster(2, &Defaults::default());
     let shards = (0..20).map(|n| (format!("s{n}"), ShardRules::default())).collect();
@@ -744,13 +748,13 @@ fn the_heartbeats_of_many_shards_are_one_message() {
     world.run(SECOND * 3);
     let before = world.packets;
     world.run(SECOND * 5);
-    // Ten beats a second of either server, with the answers, and what servers say for themselves.
+    // Each server sends ten heartbeats and ten responses per second, plus node-level packets.
     let packets = world.packets - before;
     assert!(packets < 5 * (2 * 2 * 10 + 60), "{packets} packets in five seconds");
 }
 
 #[test]
-fn without_a_quorum_in_reach_a_write_is_refused_long_before_its_time_is_up() {
+fn write_without_a_reachable_quorum_fails_early() {
     reaches!(NobodyInReach);
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
@@ -769,11 +773,11 @@ fn without_a_quorum_in_reach_a_write_is_refused_long_before_its_time_is_up() {
         told => panic!("{told:?}"),
     }
     let took = world.now.since(asked);
-    assert!(took < SECOND * 2, "{took:?} of five seconds");
+    assert!(took < SECOND * 2, "took {took:?} of the 5 s timeout");
     let id = world.sql(stays, "demo", SqlKind::Write, insert(1));
     world.run(SECOND / 2);
     world.start(owner);
-    // One that comes back in time is waited for.
+    // A write succeeds if a voter returns within the grace period.
     assert!(done(&answer(&mut world, stays, id)));
 }
 
@@ -783,7 +787,7 @@ fn token(world: &World, at: usize, position: crate::engine::Position) -> Token {
 }
 
 #[test]
-fn a_token_shows_its_holder_what_it_wrote_on_any_node_and_is_stale_with_its_database() {
+fn token_gives_read_your_writes_on_any_node_until_the_database_is_dropped() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     let owner = owner(&world, log);
@@ -791,10 +795,14 @@ fn a_token_shows_its_holder_what_it_wrote_on_any_node_and_is_stale_with_its_data
     let Reply::Done { at, .. } = write(&mut world, owner, insert(1)) else { panic!("written") };
     let seen = token(&world, owner, at);
     let all = Consistency::Since(seen);
-    assert_eq!(read(&mut world, other, all).len(), 1, "at once, wherever the copy is");
+    assert_eq!(
+        read(&mut world, other, all).len(),
+        1,
+        "the write is visible on another node immediately"
+    );
 
-    // A copy that never comes there leaves the read to the owner, who knows that there is no such
-    // entry.
+    // A copy that never reaches the position forwards the read to the owner, which knows that the
+    // entry does not exist.
     let mut ahead = seen;
     ahead.at.index = crate::Index(10_000);
     let mut elsewhere = seen;
@@ -820,7 +828,7 @@ fn a_token_shows_its_holder_what_it_wrote_on_any_node_and_is_stale_with_its_data
 }
 
 #[test]
-fn a_token_asks_for_no_less_than_whoever_has_none_gets() {
+fn read_with_a_token_is_never_weaker_than_the_default() {
     let settings = Settings { read_quorum: QuorumRule::Count(2), ..Settings::default() };
     let mut world = with_database(3, &Defaults::default(), &settings);
     let log = log(&world, 0, "demo");
@@ -831,12 +839,16 @@ fn a_token_asks_for_no_less_than_whoever_has_none_gets() {
     for key in 2..6 {
         assert!(done(&write(&mut world, owner, insert(key))));
         let rows = read(&mut world, other, old);
-        assert_eq!(rows.len(), usize::try_from(key).unwrap(), "all that was acknowledged");
+        assert_eq!(
+            rows.len(),
+            usize::try_from(key).unwrap(),
+            "every acknowledged write is visible"
+        );
     }
 }
 
 #[test]
-fn a_session_is_none_of_another_cluster_though_all_numbers_are_the_same_there() {
+fn session_of_another_cluster_is_rejected() {
     let mut world = with_database(1, &Defaults::default(), &Settings::default());
     assert!(done(&write(&mut world, 0, insert(1))));
     let opened = world.sql(0, "demo", SqlKind::OpenSession, Transaction::default());
@@ -852,14 +864,14 @@ fn a_session_is_none_of_another_cluster_though_all_numbers_are_the_same_there() 
     assert_eq!(elsewhere, Reply::Failed(ShardError::SessionExpired));
     let mine = add(&mut world, cluster);
     assert!(done(&mine));
-    assert_eq!(add(&mut world, cluster), mine, "it was not done for the other one");
+    assert_eq!(add(&mut world, cluster), mine, "the retry is deduplicated");
     world.run(SECOND / 10);
     let held = world.machines[0].engine(log).table("t");
     assert_eq!(held[&1], Value::Integer(2));
 }
 
 #[test]
-fn a_read_quorum_above_one_makes_reads_linearizable_unless_they_say_local() {
+fn read_quorum_above_one_makes_default_reads_linearizable() {
     let settings = Settings { read_quorum: QuorumRule::Majority, ..Settings::default() };
     let mut world = with_database(3, &Defaults::default(), &settings);
     let log = log(&world, 0, "demo");
@@ -875,11 +887,15 @@ fn a_read_quorum_above_one_makes_reads_linearizable_unless_they_say_local() {
     let id = world.sql(lone, "demo", SqlKind::Read(Consistency::AsConfigured), select);
     let told = answer(&mut world, lone, id);
     assert!(matches!(told, Reply::Failed(ShardError::NoQuorum { .. })), "{told:?}");
-    assert_eq!(read(&mut world, lone, Consistency::Local).len(), 0, "asked for, and stale");
+    assert_eq!(
+        read(&mut world, lone, Consistency::Local).len(),
+        0,
+        "an explicitly local read is stale"
+    );
 }
 
 #[test]
-fn a_node_shows_to_all_who_ask_it_what_it_has_answered_to_any_and_alone_what_it_has() {
+fn default_reads_wait_for_the_watermark_on_a_best_effort_basis() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     let owner = owner(&world, log);
@@ -888,10 +904,10 @@ fn a_node_shows_to_all_who_ask_it_what_it_has_answered_to_any_and_alone_what_it_
     for count in 1..=20 {
         assert!(done(&write(&mut world, other, insert(count))));
         let seen = read(&mut world, other, Consistency::AsConfigured).len();
-        assert_eq!(i64::try_from(seen), Ok(count), "its copy has it a moment later");
+        assert_eq!(i64::try_from(seen), Ok(count), "the read waits for the local copy");
     }
     world.run(SECOND);
-    // The answer is the last that comes from the owner: the copy is never told that it is committed.
+    // Partition the node right after the reply, so its copy never learns that the write committed.
     let id = world.sql(other, "demo", SqlKind::Write, insert(21));
     assert!(world.until(SECOND, |w| w.machines[other].answers.contains_key(&id)));
     world.cut(other, owner);
@@ -900,24 +916,24 @@ fn a_node_shows_to_all_who_ask_it_what_it_has_answered_to_any_and_alone_what_it_
     let rows = |world: &mut World, within| {
         let kind = SqlKind::Read(Consistency::AsConfigured);
         let id = world.sql(other, "demo", kind, select.clone());
-        assert!(world.until(within, |w| w.machines[other].answers.contains_key(&id)), "no answer");
+        assert!(world.until(within, |w| w.machines[other].answers.contains_key(&id)), "no reply");
         let Reply::Done { rows, .. } = &world.machines[other].answers[&id] else {
             panic!("{:?}", world.machines[other].answers[&id]);
         };
         rows[0].rows.len()
     };
-    assert_eq!(rows(&mut world, SECOND * 2), 20, "cut off, it goes on with what it has");
-    assert_eq!(rows(&mut world, SECOND / 10), 20, "and waits once only");
+    assert_eq!(rows(&mut world, SECOND * 2), 20, "a partitioned node serves its local state");
+    assert_eq!(rows(&mut world, SECOND / 10), 20, "only the first read waits");
 }
 
 #[test]
-fn a_comparison_asked_of_one_that_does_not_lead_leaves_nothing_that_disturbs_the_leaders() {
+fn comparison_forwarded_to_a_follower_leaves_no_state() {
     use crate::wire::{Packet, encode_packet};
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     let owner = owner(&world, log);
     let other = (owner + 1) % 3;
-    let (link, _) = world.link_between(other, owner).expect("they are linked");
+    let (link, _) = world.link_between(other, owner).expect("the nodes are connected");
     let (transaction, kind) = (Transaction::default(), SqlKind::Compare);
     let packet = Packet::Sql { id: 1, log, transaction, kind, timeout_ms: 5000 };
     world.input(other, crate::Input::Packet { link, bytes: encode_packet(&packet).into() });
@@ -927,12 +943,12 @@ fn a_comparison_asked_of_one_that_does_not_lead_leaves_nothing_that_disturbs_the
 }
 
 #[test]
-fn comparisons_that_could_not_begin_leave_nobody_waiting() {
+fn comparisons_that_fail_to_start_leave_no_waiters() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     let owner = owner(&world, log);
     let to = world.node((owner + 1) % 3).id();
-    // The one that is to lead hears of nothing, so the owner goes on handing over.
+    // The successor hears nothing, so the leadership transfer stays in progress.
     world.deafen(owner, (owner + 1) % 3);
     world.machines[owner]
         .node
@@ -953,16 +969,16 @@ fn comparisons_that_could_not_begin_leave_nobody_waiting() {
 }
 
 #[test]
-fn a_comparison_whose_owner_is_deposed_is_begun_anew_by_the_next() {
+fn comparison_is_restarted_by_the_next_owner() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     let owner = owner(&world, log);
     let others = [(owner + 1) % 3, (owner + 2) % 3];
-    // What it writes reaches nobody: the mark is lost with its term.
+    // The owner's messages are dropped, so the marker is lost with its term.
     others.into_iter().for_each(|other| world.deafen(owner, other));
     let asked = world.sql(owner, "demo", SqlKind::Compare, Transaction::default());
     let deposed = |w: &World| w.node(owner).shard(log).is_some_and(|s| !s.log().is_leader());
-    assert!(world.until(SECOND * 4, deposed), "another leads by now");
+    assert!(world.until(SECOND * 4, deposed), "the owner is deposed");
     world.heal();
     assert!(world.until(SECOND * 2, |w| w.machines[owner].answers.contains_key(&asked)));
     let Reply::Compared { copies } = &world.machines[owner].answers[&asked] else {
@@ -972,7 +988,7 @@ fn a_comparison_whose_owner_is_deposed_is_begun_anew_by_the_next() {
 }
 
 #[test]
-fn a_command_is_answered_when_the_node_that_was_asked_has_applied_it() {
+fn command_reply_waits_until_the_local_node_has_applied_it() {
     let mut world = cluster(3, &Defaults::default());
     for (number, at) in (0..9).zip([0, 1, 2].into_iter().cycle()) {
         let name = format!("db{number}");
@@ -985,7 +1001,7 @@ fn a_command_is_answered_when_the_node_that_was_asked_has_applied_it() {
 }
 
 #[test]
-fn what_was_passed_to_an_owner_that_is_stopped_is_passed_on_to_the_next_at_once() {
+fn requests_forwarded_to_a_paused_owner_are_rerouted_after_the_election() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     let owner = owner(&world, log);
@@ -993,7 +1009,7 @@ fn what_was_passed_to_an_owner_that_is_stopped_is_passed_on_to_the_next_at_once(
     let opened = world.sql(other, "demo", SqlKind::OpenSession, Transaction::default());
     let Reply::Session { session } = answer(&mut world, other, opened) else { panic!("opened") };
     let cluster = world.node(0).cluster().unwrap();
-    // Its links stay, and nothing comes from it, nor to it.
+    // The links stay open, but no packet passes in either direction.
     for peer in (0..3).filter(|peer| *peer != owner) {
         world.deafen(owner, peer);
         world.deafen(peer, owner);
@@ -1004,7 +1020,7 @@ fn what_was_passed_to_an_owner_that_is_stopped_is_passed_on_to_the_next_at_once(
     let asked =
         [world.sql(other, "demo", write, insert(1)), world.sql(other, "demo", read, select)];
     let all = |w: &World| asked.iter().all(|id| w.machines[other].answers.contains_key(id));
-    // An election, and a little: by far less than the link is given to be heard of.
+    // Little more than an election, which is far less than the link timeout.
     assert!(world.until(SECOND * 3 / 2, all), "{:?}", world.machines[other].answers);
     for id in asked {
         assert!(done(&world.machines[other].answers[&id]), "{:?}", world.machines[other].answers);
@@ -1012,13 +1028,13 @@ fn what_was_passed_to_an_owner_that_is_stopped_is_passed_on_to_the_next_at_once(
 }
 
 #[test]
-fn a_transaction_that_no_packet_can_hold_is_not_passed_on_and_its_link_stays() {
+fn oversized_request_is_redirected_and_keeps_the_link_open() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     let owner = owner(&world, log);
     let other = (owner + 1) % 3;
     let link = world.link_between(other, owner);
-    // As JSON that is 4 MB: "0.5,0.5,…".
+    // As JSON this is only 4 MB: "0.5,0.5,…".
     let many = vec![Value::Real(0.5); 1_000_000];
     let long = Transaction { statements: vec![Statement::with("INSERT", many)] };
     let reply = write(&mut world, other, long);

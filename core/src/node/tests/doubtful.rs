@@ -1,4 +1,4 @@
-//! Clones, restored directories, paths that work one way only, and what is said meanwhile.
+//! Cloned and restored data directories, one-way partitions, and what nodes report about them.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use crate::wire::StaleReason;
 use crate::{Command, CommandError, LogId, Reply, State, StopReason};
 
 #[test]
-fn of_a_directory_and_its_clone_at_most_one_goes_on() {
+fn at_most_one_of_a_node_and_its_clone_keeps_running() {
     for cut_from in [None, Some(0), Some(1)] {
         let mut world = cluster(3, &Defaults::default());
         let clone = world.add("n2", Defaults::default());
@@ -33,12 +33,12 @@ fn of_a_directory_and_its_clone_at_most_one_goes_on() {
     }
 }
 
-/// Its starts do not tell, nor does the log of the configuration. Elected by the one that lags, it would lose
-/// what both have acknowledged but that one.
+/// Neither the incarnations nor the configuration log reveal this rollback. If the lagging node
+/// elected the restored one, acknowledged writes would be lost.
 #[test]
-fn a_voter_put_back_within_its_present_start_is_stale_by_what_it_acknowledged_of_a_shard() {
-    // While its leader leads, and after that has given up its office for want of a quorum; of the log there is
-    // less, or nothing.
+fn rollback_within_an_incarnation_is_detected_from_a_shard_log() {
+    // Test with the leader still leading and after it has stepped down, and with the log truncated
+    // or missing.
     for (down, forgotten) in [(0, false), (0, true), (2, false)] {
         let (mut world, log) = online_with_rows(&Settings::default());
         let leads = owner(&world, log);
@@ -53,7 +53,11 @@ fn a_voter_put_back_within_its_present_start_is_stale_by_what_it_acknowledged_of
         }
         world.kill(voter);
         let end = |disk: &crate::Recovered| disk.logs[&LogId::CONFIGURATION].end();
-        assert_eq!(end(&old), end(&world.machines[voter].disk), "that log fits");
+        assert_eq!(
+            end(&old),
+            end(&world.machines[voter].disk),
+            "the configuration log is unchanged"
+        );
         if forgotten {
             old.logs.remove(&log);
         }
@@ -73,9 +77,9 @@ fn a_voter_put_back_within_its_present_start_is_stale_by_what_it_acknowledged_of
     }
 }
 
-/// As from snapshots of the machines, taken one after the other while writes went on.
+/// Models restoring all machines from disk snapshots taken at different times under writes.
 #[test]
-fn whoever_holds_what_all_others_have_forgotten_says_so_and_keeps_it() {
+fn node_with_entries_lost_by_all_others_stops_and_keeps_them() {
     let (mut world, log) = online_with_rows(&Settings::default());
     let old = [0, 1, 2].map(|n| {
         for key in 0..5 {
@@ -102,9 +106,10 @@ fn whoever_holds_what_all_others_have_forgotten_says_so_and_keeps_it() {
     assert_eq!(world.machines[2].disk.logs[&log].end(), held.logs[&log].end());
 }
 
-/// Put back to a time before that start it would otherwise name other entries as it did then.
+/// Otherwise a restored directory would write different entries with the same index and term as
+/// before.
 #[test]
-fn a_server_alone_leads_each_time_in_a_term_that_no_start_before_has_used() {
+fn single_server_never_reuses_a_term_after_a_restore() {
     let mut world = with_database(1, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     let old = (world.machines[0].disk.clone(), world.machines[0].files.clone());
@@ -122,7 +127,7 @@ fn a_server_alone_leads_each_time_in_a_term_that_no_start_before_has_used() {
 }
 
 #[test]
-fn whoever_has_dropped_a_database_is_not_stale_for_one_that_has_not_heard_of_it() {
+fn deleted_log_of_a_dropped_database_is_not_a_rollback() {
     let (mut world, log) = online_with_rows(&Settings::default());
     let leads = owner(&world, log);
     let others: Vec<usize> = (0..3).filter(|n| *n != leads).collect();
@@ -137,7 +142,7 @@ fn whoever_has_dropped_a_database_is_not_stale_for_one_that_has_not_heard_of_it(
     let gone = |w: &World| others.iter().all(|n| !w.machines[*n].disk.logs.contains_key(&log));
     assert!(world.until(SECOND * 5, gone), "{world:?}");
     world.run(SECOND * 10);
-    // One of them knows of it only by what its disk holds.
+    // After its restart, this node knows of the drop only from its disk.
     world.kill(others[1]);
     world.start(others[1]);
     assert!(world.node(leads).shard(log).is_some());
@@ -147,7 +152,7 @@ fn whoever_has_dropped_a_database_is_not_stale_for_one_that_has_not_heard_of_it(
 }
 
 #[test]
-fn a_server_that_nobody_hears_is_removed_and_returns() {
+fn server_that_cannot_send_is_removed_and_rejoins() {
     let mut world = cluster(3, &dynamic());
     world.deafen(2, 0);
     world.deafen(2, 1);
@@ -160,7 +165,7 @@ fn a_server_that_nobody_hears_is_removed_and_returns() {
 }
 
 #[test]
-fn a_server_that_hears_nobody_is_removed_by_nobody_in_vain_and_returns() {
+fn server_that_cannot_receive_does_not_disrupt_the_cluster() {
     let mut world = cluster(3, &dynamic());
     world.deafen(0, 2);
     world.deafen(1, 2);
@@ -171,18 +176,18 @@ fn a_server_that_hears_nobody_is_removed_by_nobody_in_vain_and_returns() {
 }
 
 #[test]
-fn a_server_cut_from_the_coordinator_alone_is_not_removed() {
+fn server_cut_off_only_from_the_coordinator_is_not_removed() {
     let mut world = cluster(3, &dynamic());
     world.cut(0, 2);
     world.run(SECOND * 15);
-    assert!(status_of(&world, 1, 2).is_some(), "a voter hears it");
+    assert!(status_of(&world, 1, 2).is_some(), "another voter hears from it");
     assert!(status_of(&world, 1, 0).is_some());
     world.heal();
     assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2])));
 }
 
 #[test]
-fn a_replica_left_with_a_deposed_coordinator_says_that_there_is_no_quorum() {
+fn replica_isolated_with_a_deposed_coordinator_reports_no_quorum() {
     let roles = [("*".to_owned(), Role::Master), ("n3".to_owned(), Role::Replica)];
     let mut world = cluster(4, &Defaults { roles: roles.into(), ..Defaults::default() });
     for (a, b) in [(0, 1), (0, 2), (3, 1), (3, 2)] {
@@ -191,12 +196,12 @@ fn a_replica_left_with_a_deposed_coordinator_says_that_there_is_no_quorum() {
     world.run(SECOND * 5);
     let status = world.node(3).status(world.now);
     assert_eq!(status.coordinator, None, "{status:#?}");
-    let reason = status.no_quorum.expect("it says so");
+    let reason = status.no_quorum.expect("the replica reports no quorum");
     assert_eq!(reason.missing, vec!["n1".to_owned(), "n2".to_owned()]);
 }
 
 #[test]
-fn a_server_back_without_a_quorum_answers_commands_with_whom_it_needs() {
+fn restarted_server_without_a_quorum_names_the_missing_voters() {
     let mut world = cluster(5, &Defaults::default());
     (0..5).for_each(|n| world.kill(n));
     world.start(3);
@@ -210,14 +215,14 @@ fn a_server_back_without_a_quorum_answers_commands_with_whom_it_needs() {
 }
 
 #[test]
-fn a_damaged_server_counts_as_missing() {
+fn server_with_a_corrupt_log_counts_as_missing() {
     let mut world = cluster(3, &Defaults::default());
     world.kill(0);
     world.kill(1);
     world.machines[1].disk.logs.values_mut().for_each(|log| log.damaged = true);
     world.start(1);
     world.run(SECOND * 5);
-    let reason = world.node(2).status(world.now).no_quorum.expect("one of three can vote");
+    let reason = world.node(2).status(world.now).no_quorum.expect("only one of three can vote");
     assert_eq!(reason.missing, vec!["n0".to_owned(), "n1".to_owned()]);
     let status = world.node(1).status(world.now);
     assert!(status.damaged);
@@ -225,7 +230,7 @@ fn a_damaged_server_counts_as_missing() {
 }
 
 #[test]
-fn a_joining_server_that_is_cut_off_for_good_is_not_waited_for() {
+fn joining_server_that_dies_is_removed() {
     let mut world = cluster(2, &dynamic());
     world.add("n2", dynamic());
     world.start(2);
@@ -238,17 +243,17 @@ fn a_joining_server_that_is_cut_off_for_good_is_not_waited_for() {
 }
 
 #[test]
-fn links_are_not_opened_and_closed_without_end() {
+fn stable_cluster_does_not_redial() {
     let mut world = cluster(5, &Defaults::default());
     world.run(SECOND * 5);
     let before = world.dials;
     world.run(SECOND * 20);
-    assert_eq!(world.dials, before, "a settled mesh dials nobody");
+    assert_eq!(world.dials, before, "a complete mesh needs no dials");
     assert!((0..5).all(|n| world.node(n).state() == State::Member));
 }
 
 #[test]
-fn an_idle_cluster_writes_nothing_and_a_dead_server_is_written_of_once() {
+fn idle_cluster_appends_nothing_and_a_failure_appends_one_entry() {
     let mut world = cluster(3, &Defaults::default());
     world.run(SECOND * 5);
     let last = |w: &World| w.node(0).status(w.now).last_index;
@@ -257,11 +262,11 @@ fn an_idle_cluster_writes_nothing_and_a_dead_server_is_written_of_once() {
     assert_eq!(last(&world), before);
     world.kill(2);
     world.run(SECOND * 60);
-    assert_eq!(last(&world), before + 1, "that it is away");
+    assert_eq!(last(&world), before + 1, "one entry records the server as away");
 }
 
 #[test]
-fn a_link_whose_other_end_alone_is_gone_is_replaced_without_a_storm_of_dials() {
+fn half_open_link_is_replaced_without_a_dial_storm() {
     for (at, other) in [(0, 1), (1, 0)] {
         let mut world = cluster(2, &Defaults::default());
         world.run(SECOND);
@@ -274,7 +279,7 @@ fn a_link_whose_other_end_alone_is_gone_is_replaced_without_a_storm_of_dials() {
 }
 
 #[test]
-fn a_command_that_may_have_been_done_is_never_said_to_have_failed_for_want_of_a_quorum() {
+fn command_that_may_have_been_applied_never_fails_with_no_quorum() {
     use std::time::Duration;
     let mut led = 0;
     for (first, second) in (1..4).flat_map(|a| (1..6).map(move |b| (a, b))) {
@@ -284,7 +289,7 @@ fn a_command_that_may_have_been_done_is_never_said_to_have_failed_for_want_of_a_
             world.command(1, Command::SetRegistration { server: "n0".to_owned(), registration });
         world.run(Duration::from_millis(first));
         world.kill(0);
-        // The next coordinator says that it is none yet, and dies too.
+        // The next leader responds `NotCoordinator` before it is ready, and then dies too.
         let leads = |w: &World| {
             let log = w.node(2).configuration_log();
             log.is_some_and(crate::raft::Raft::is_leader)
@@ -299,14 +304,14 @@ fn a_command_that_may_have_been_done_is_never_said_to_have_failed_for_want_of_a_
         let reply = &world.machines[1].replies[&id];
         let possible =
             matches!(reply, Reply::Done { .. } | Reply::Failed(CommandError::OutcomeUnknown));
-        // Before the second millisecond it has not left this node's own queue.
+        // Within the first millisecond the request has not left the node.
         assert!(possible || first < 2, "{first} {second}: {reply:?}");
     }
     assert!(led > 0);
 }
 
 #[test]
-fn what_one_link_told_of_a_cluster_counts_when_the_other_link_is_gone() {
+fn cluster_reported_on_one_link_is_noticed_when_the_other_closes() {
     use crate::ids::{ClusterId, ConfigVersion, Start};
     use crate::wire::{Hello, Info, Packet, encode_packet};
     use crate::{Input, LinkId, Node, NodeConfig, NodeId, Output, Recovered, Time};
@@ -368,7 +373,7 @@ fn what_one_link_told_of_a_cluster_counts_when_the_other_link_is_gone() {
         handle(&mut node, packet(link, &Packet::Welcome { start: own }));
         handle(&mut node, packet(link, &info(None)));
     }
-    // The peer founds, tells it over the link that it keeps, and closes the other.
+    // The peer bootstraps, reports that on the link it keeps, and closes the other.
     handle(&mut node, packet(first, &info(Some(ClusterId(9)))));
     handle(&mut node, Some(Input::LinkDown { link: second }));
     handle(&mut node, Some(Input::Timer));

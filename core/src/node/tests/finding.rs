@@ -1,4 +1,4 @@
-//! Finding each other: by announcements, by lists, and at addresses that change or mislead.
+//! Peer discovery by multicast and seed lists, including wrong and changing addresses.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,13 +8,13 @@ use super::world::World;
 use crate::Input;
 use crate::configuration::Defaults;
 
-/// Addresses at which the machines of these tests really are.
+/// The address at which a machine is actually reachable.
 fn real(number: usize) -> SocketAddr {
     let last = u8::try_from(number + 1).unwrap();
     SocketAddr::from(([192, 168, 56, last], 2434))
 }
 
-/// Machines that all believe to be reached at `believed`, and are not.
+/// Machines that all advertise the same unreachable address.
 fn misled(count: usize, believed: SocketAddr) -> World {
     let mut world = World::new();
     for number in 0..count {
@@ -28,17 +28,17 @@ fn misled(count: usize, believed: SocketAddr) -> World {
 }
 
 #[test]
-fn nodes_that_take_one_address_for_their_own_find_each_other_where_they_are_heard() {
+fn nodes_with_a_wrong_advertised_address_connect_by_announcement_source() {
     let mut world = misled(2, "10.0.2.15:2434".parse().unwrap());
     (0..2).for_each(|number| world.start(number));
     assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1])), "{world:?}");
 }
 
 #[test]
-fn servers_that_learn_late_where_they_are_go_on_when_the_one_they_joined_dies() {
+fn corrected_addresses_let_the_cluster_survive_its_seed() {
     let mut world = misled(3, "127.0.0.1:2434".parse().unwrap());
     for number in 0..3 {
-        // Announcements would have them find each other all the same.
+        // With multicast they would find each other anyway.
         world.machines[number].config.multicast = false;
         world.machines[number].config.seeds = vec![real(0)];
         world.start(number);
@@ -64,9 +64,9 @@ fn servers_that_learn_late_where_they_are_go_on_when_the_one_they_joined_dies() 
 }
 
 #[test]
-fn an_address_that_leads_to_this_node_once_and_to_another_later_is_tried_again() {
+fn address_that_once_led_to_this_node_is_retried() {
     let mut world = World::new();
-    // A name that stands for both nodes, and brings whoever dials it to one of them.
+    // A load-balanced address that may lead to either node.
     let balanced: SocketAddr = "10.96.0.1:2434".parse().unwrap();
     for number in 0..2 {
         world.add(&format!("n{number}"), Defaults::default());
@@ -76,7 +76,7 @@ fn an_address_that_leads_to_this_node_once_and_to_another_later_is_tried_again()
         world.start(number);
         world.run(SECOND * 2);
     }
-    assert!(world.link_between(0, 1).is_none(), "each has met itself there");
+    assert!(world.link_between(0, 1).is_none(), "each node reached only itself");
     let before = world.dials;
     world.run(SECOND * 5);
     assert!(world.dials - before <= 2, "{} dials in 5 s", world.dials - before);
@@ -84,8 +84,7 @@ fn an_address_that_leads_to_this_node_once_and_to_another_later_is_tried_again()
     assert!(world.until(SECOND * 15, |w| w.link_between(0, 1).is_some()), "{world:?}");
 }
 
-/// Two machines at the end of a range of addresses, all of which both have in their lists; nobody
-/// answers at the others, or says that nobody is there.
+/// Two machines near the end of a seed range that both list. Dials to all other addresses time out.
 fn in_a_range() -> World {
     let at = |last: u8, port: u16| SocketAddr::from(([192, 168, 1, last], port));
     let all = (0..=255).flat_map(|last| (2434..2437).map(move |port| at(last, port)));
@@ -102,17 +101,17 @@ fn in_a_range() -> World {
 }
 
 #[test]
-fn a_range_of_empty_addresses_does_not_keep_two_listed_nodes_apart() {
+fn large_seed_range_does_not_delay_connecting() {
     let mut world = in_a_range();
     (0..2).for_each(|number| world.start(number));
     assert!(world.until(Duration::from_millis(50), |w| w.link_between(0, 1).is_some()));
     assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1])), "{world:?}");
-    // Nor does it do so later, when all of the list is tried again and again, as seldom as ever.
+    // They also reconnect quickly later, when the whole range is retried at maximum backoff.
     world.run(SECOND * 120);
     world.cut(0, 1);
     world.run(SECOND * 10);
     world.heal();
-    // A dial that is under way comes to nothing first.
+    // A dial in flight must time out first.
     let soon = world.unanswered + SECOND * 2;
     assert!(world.until(soon, |w| w.link_between(0, 1).is_some()), "{world:?}");
     let before = world.dials;
@@ -121,7 +120,7 @@ fn a_range_of_empty_addresses_does_not_keep_two_listed_nodes_apart() {
 }
 
 #[test]
-fn a_node_alone_in_a_range_founds_though_it_cannot_try_all_of_it_at_once() {
+fn lone_node_bootstraps_despite_a_large_seed_range() {
     let mut world = in_a_range();
     world.start(0);
     assert!(world.until(SECOND * 5, |w| w.agree(&[0])), "{world:?}");

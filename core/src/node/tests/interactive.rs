@@ -1,4 +1,4 @@
-//! Interactive transactions through whole nodes: asked for at any of them, open at the owner.
+//! Interactive transactions on complete nodes. Any node accepts the calls, and the owner runs them.
 
 use super::databases::{
     answer, done, insert, keys, log, make_demo, owner, sql, with_database, write,
@@ -11,7 +11,7 @@ use crate::ids::LogId;
 use crate::shard::{Once, Reply, ShardError, SqlKind, TransactionId};
 use crate::{Command, CommandId};
 
-/// Three servers, the number of the owner, and of another one.
+/// Three servers, the shard's log, the owner's index and another server's index.
 fn three() -> (World, LogId, usize, usize) {
     let world = with_database(3, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
@@ -45,19 +45,21 @@ fn finish(world: &mut World, at: usize, of: TransactionId, once: Option<Once>) -
 fn lost(reply: &Reply, says: &str) {
     match reply {
         Reply::Failed(ShardError::TransactionLost { reason }) if reason.contains(says) => {}
-        other => panic!("{other:?} does not say {says:?}"),
+        other => panic!("{other:?} does not contain {says:?}"),
     }
 }
 
 fn session(world: &mut World, at: usize, log: LogId) -> Once {
     let id = ask(world, at, SqlKind::OpenSession);
-    let Reply::Session { session } = answer(world, at, id) else { panic!("it is not open") };
+    let Reply::Session { session } = answer(world, at, id) else {
+        panic!("the session did not open")
+    };
     let cluster = world.node(at).cluster().unwrap();
     Once { cluster, log, session, sequence: 1, acknowledged: 0 }
 }
 
 #[test]
-fn any_node_takes_each_call_and_passes_it_on_to_the_owner() {
+fn any_node_forwards_each_call_to_the_owner() {
     let (mut world, log, owner, other) = three();
     let third = (owner + 2) % 3;
     let of = begin(&mut world, other);
@@ -65,7 +67,7 @@ fn any_node_takes_each_call_and_passes_it_on_to_the_owner() {
     assert!(matches!(first, Reply::Stepped { error: None, .. }), "{first:?}");
     let all = sql("SELECT k, v FROM t ORDER BY k", &[]);
     let Reply::Stepped { rows, error: None } = step(&mut world, third, of, all) else {
-        panic!("it failed");
+        panic!("the step failed");
     };
     assert_eq!(rows[0].rows, [[Value::Integer(1), Value::Integer(1)]]);
     assert!(done(&finish(&mut world, owner, of, None)));
@@ -82,7 +84,7 @@ fn any_node_takes_each_call_and_passes_it_on_to_the_owner() {
 }
 
 #[test]
-fn a_killed_owner_takes_it_along_and_what_follows_is_told_so() {
+fn transaction_is_lost_with_its_owner() {
     let (mut world, log, owner, other) = three();
     let of = begin(&mut world, other);
     step(&mut world, other, of, insert(1));
@@ -97,20 +99,20 @@ fn a_killed_owner_takes_it_along_and_what_follows_is_told_so() {
 }
 
 #[test]
-fn a_step_that_is_under_way_over_a_link_that_breaks_is_lost() {
+fn step_in_flight_on_a_broken_link_loses_the_transaction() {
     let (mut world, log, owner, other) = three();
     let of = begin(&mut world, other);
     let id = world.sql(other, "demo", SqlKind::Step(of), insert(1));
     world.cut(owner, other);
     lost(&answer(&mut world, other, id), "");
-    // The owner undoes it when nothing has been asked for a while, and others go on.
+    // The owner rolls back after the idle timeout, and other writes continue.
     let third = (owner + 2) % 3;
     assert!(done(&write(&mut world, third, insert(2))));
     assert_eq!(keys(&world, owner, log), [2]);
 }
 
 #[test]
-fn a_finish_in_a_session_is_sent_again_when_its_owner_is_lost_and_done_once() {
+fn commit_in_a_session_is_applied_at_most_once_across_a_failover() {
     let (mut world, log, owner, other) = three();
     let once = session(&mut world, other, log);
     let of = begin(&mut world, other);
@@ -144,7 +146,7 @@ fn a_finish_in_a_session_is_sent_again_when_its_owner_is_lost_and_done_once() {
 }
 
 #[test]
-fn a_dropped_database_takes_it_along_and_everybody_is_answered() {
+fn dropping_the_database_ends_the_transaction_and_replies_to_all() {
     let mut world = with_database(1, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     let of = begin(&mut world, 0);
@@ -157,7 +159,7 @@ fn a_dropped_database_takes_it_along_and_everybody_is_answered() {
     match told(step) {
         Some(Reply::Stepped { .. }) => {}
         Some(reply) => lost(&reply, "dropped"),
-        None => panic!("nobody answers"),
+        None => panic!("no reply"),
     }
     let begin = told(begin);
     assert!(matches!(begin, Some(Reply::Failed(ShardError::Unavailable(_)))), "{begin:?}");
@@ -167,7 +169,7 @@ fn a_dropped_database_takes_it_along_and_everybody_is_answered() {
 }
 
 #[test]
-fn a_transaction_of_a_database_that_was_dropped_is_none_of_the_one_made_anew() {
+fn transaction_of_a_dropped_database_is_invalid_in_the_recreated_one() {
     let mut world = with_database(1, &Defaults::default(), &Settings::default());
     let former = begin(&mut world, 0);
     let name = "demo".to_owned();
@@ -180,7 +182,7 @@ fn a_transaction_of_a_database_that_was_dropped_is_none_of_the_one_made_anew() {
     lost(&step(&mut world, 0, former, insert(2)), "dropped");
     lost(&finish(&mut world, 0, former, None), "dropped");
     let id = ask(&mut world, 0, SqlKind::Abandon(former));
-    assert!(done(&answer(&mut world, 0, id)), "it is gone");
+    assert!(done(&answer(&mut world, 0, id)), "rolling back a lost transaction succeeds");
     assert!(done(&finish(&mut world, 0, of, None)));
     world.run(SECOND / 10);
     let log = log(&world, 0, "demo");
@@ -188,17 +190,17 @@ fn a_transaction_of_a_database_that_was_dropped_is_none_of_the_one_made_anew() {
 }
 
 #[test]
-fn one_that_was_begun_for_nobody_does_not_keep_others_from_writing() {
+fn orphaned_transaction_does_not_block_writes() {
     use crate::wire::{Packet, encode_packet};
     let (mut world, log, owner, other) = three();
-    let (link, _) = world.link_between(owner, other).expect("they are linked");
+    let (link, _) = world.link_between(owner, other).expect("the nodes are connected");
     let (transaction, kind) = (Transaction::default(), SqlKind::Begin);
     let packet = Packet::Sql { id: 1, log, transaction, kind, timeout_ms: 5000 };
     world.input(owner, crate::Input::Packet { link, bytes: encode_packet(&packet).into() });
-    // Whoever passed it on is gone before it hears that it is open.
+    // The forwarding node disconnects before it receives the transaction id.
     world.input(owner, crate::Input::LinkDown { link });
     let id = world.sql(owner, "demo", SqlKind::Write, insert(1));
     let answered = |w: &World| w.machines[owner].answers.contains_key(&id);
-    assert!(world.until(SECOND / 2, answered), "it waits for a transaction that nobody knows of");
+    assert!(world.until(SECOND / 2, answered), "the write is blocked by an orphaned transaction");
     assert!(done(&world.machines[owner].answers[&id]));
 }

@@ -1,4 +1,5 @@
-//! Leaving: in good order, all at once, without a quorum; and being taken out.
+//! Graceful shutdown and removal of servers, including simultaneous stops and stops without a
+//! quorum.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ fn remove(name: &str) -> Command {
 }
 
 #[test]
-fn servers_told_to_stop_all_at_once_stop_soon() {
+fn servers_stopped_together_all_stop_promptly() {
     for defaults in [Defaults::default(), dynamic()] {
         for count in [2, 3, 5] {
             let mut world = cluster(count, &defaults);
@@ -39,7 +40,7 @@ fn servers_told_to_stop_all_at_once_stop_soon() {
 }
 
 #[test]
-fn dynamic_servers_that_stop_at_once_leave_the_cluster_to_the_last() {
+fn dynamic_servers_stopped_together_leave_exactly_one_in_the_cluster() {
     for count in [2, 3] {
         let mut world = cluster(count, &dynamic());
         (0..count).for_each(|n| {
@@ -56,7 +57,7 @@ fn dynamic_servers_that_stop_at_once_leave_the_cluster_to_the_last() {
                 .map(|m| (&m.stopped, &m.events[m.events.len() - 4..]))
                 .collect::<Vec<_>>()
         );
-        // Some one of them is the cluster now, and comes up alone.
+        // Exactly one of them remains in the cluster and can restart alone.
         let alone = |n: &usize| {
             let mut world = World::clone_disks(&world);
             world.start(*n);
@@ -67,7 +68,7 @@ fn dynamic_servers_that_stop_at_once_leave_the_cluster_to_the_last() {
 }
 
 #[test]
-fn the_last_dynamic_server_in_reach_does_not_leave_the_cluster_to_a_dead_one() {
+fn last_reachable_dynamic_server_does_not_leave_the_cluster_to_a_dead_one() {
     let mut world = cluster(2, &dynamic());
     world.kill(1);
     world.command(0, Command::Stop);
@@ -79,18 +80,18 @@ fn the_last_dynamic_server_in_reach_does_not_leave_the_cluster_to_a_dead_one() {
 }
 
 #[test]
-fn a_leaving_coordinator_hands_over_first() {
+fn stopping_coordinator_transfers_leadership_first() {
     let mut world = cluster(3, &Defaults::default());
     let leader = coordinator(&world, 0);
     world.command(leader, Command::Stop);
     assert!(world.until(SECOND * 3, |w| w.machines[leader].stopped.is_some()));
     let other = (leader + 1) % 3;
     let now = world.node(other).configuration_log().unwrap().leader();
-    assert!(now.is_some_and(|node| node != world.id(leader)), "somebody leads already");
+    assert!(now.is_some_and(|node| node != world.id(leader)), "a successor already leads");
 }
 
 #[test]
-fn leaving_without_a_quorum_ends_in_bounded_time_and_says_so() {
+fn shutdown_without_a_quorum_is_bounded_and_reported() {
     let mut world = cluster(3, &Defaults::default());
     world.kill(0);
     world.kill(1);
@@ -100,7 +101,7 @@ fn leaving_without_a_quorum_ends_in_bounded_time_and_says_so() {
 }
 
 #[test]
-fn a_removal_that_leaves_only_dead_servers_is_refused() {
+fn removal_that_leaves_only_dead_servers_is_rejected() {
     let mut world = cluster(2, &Defaults::default());
     world.kill(1);
     world.run(SECOND * 7);
@@ -112,7 +113,7 @@ fn a_removal_that_leaves_only_dead_servers_is_refused() {
     world.run(SECOND * 2);
     let reply = world.machines[0].replies.get(&id);
     assert!(matches!(reply, Some(Reply::Failed(CommandError::Refused(_)))), "{reply:?}");
-    // The dead one can go.
+    // The dead server can be removed.
     world.command(0, remove("n1"));
     assert!(world.until(SECOND * 3, |w| w.agree(&[0])));
 }
@@ -139,7 +140,7 @@ fn the_last_server_cannot_be_removed() {
 }
 
 #[test]
-fn a_removed_server_whose_disk_is_slow_stops_all_the_same() {
+fn removed_server_with_a_slow_disk_still_stops() {
     for ms in [1, 50, 200, 400] {
         let mut world = cluster(3, &Defaults::default());
         world.machines[2].sync = std::time::Duration::from_millis(ms);
@@ -153,7 +154,7 @@ fn a_removed_server_whose_disk_is_slow_stops_all_the_same() {
 }
 
 #[test]
-fn a_static_five_that_loses_three_refuses_and_says_who_is_missing() {
+fn five_static_servers_with_three_down_name_the_missing_voters() {
     let mut world = cluster(5, &Defaults::default());
     for number in [0, 2, 4] {
         world.kill(number);
@@ -181,8 +182,12 @@ fn a_replica_never_leads_and_never_counts() {
     world.run(SECOND * 8);
     for number in [1, 2] {
         let status = world.node(number).status(world.now);
-        assert_eq!(status.coordinator, None, "one master of two, with a replica, decides nothing");
-        let reason = status.no_quorum.unwrap_or_else(|| panic!("n{number} does not say so"));
+        assert_eq!(
+            status.coordinator, None,
+            "a master without the tie-breaker and a replica are no quorum"
+        );
+        let reason =
+            status.no_quorum.unwrap_or_else(|| panic!("n{number} does not report the lost quorum"));
         assert_eq!(reason.missing, vec!["n0".to_owned()]);
     }
 }
@@ -210,13 +215,13 @@ fn an_offline_dynamic_server_is_removed_as_configured() {
     world.run(SECOND * 8);
     world.start(2);
     world.run(SECOND * 10);
-    assert!(world.agree(&[0, 1, 2]), "back in time, it stays");
+    assert!(world.agree(&[0, 1, 2]), "a server that returns in time stays");
     let registration = world.node(0).configuration().unwrap().servers[&world.id(2)].registration;
     assert_eq!(registration, Registration::Dynamic);
 }
 
 #[test]
-fn a_change_is_answered_with_the_version_that_has_it_though_its_sender_leaves_with_it() {
+fn reply_to_a_leaving_sender_has_the_version_with_its_change() {
     let create = |name: &str| {
         Command::Change(crate::configuration::ConfigCommand::create_database(
             name,
@@ -226,7 +231,8 @@ fn a_change_is_answered_with_the_version_that_has_it_though_its_sender_leaves_wi
     let mut world = cluster(4, &dynamic());
     let leader = coordinator(&world, 0);
     let (leaver, third) = ((leader + 1) % 4, (leader + 2) % 4);
-    // Taken out, at work and leaving, all at one time; and what it makes is gone again soon.
+    // The server is removed, creates a database and stops, all at once. The database is dropped
+    // right after.
     world.command(leader, remove(&format!("n{leaver}")));
     let made = world.command(leaver, create("brief"));
     world.command(leaver, Command::Stop);
@@ -247,7 +253,7 @@ fn a_change_is_answered_with_the_version_that_has_it_though_its_sender_leaves_wi
     assert!(answered.is_some_and(|d| d.databases.contains_key("brief")), "{version} {answered:?}");
 }
 
-/// Two servers that hold two databases; each is the tie-breaker of one.
+/// Two servers with two databases. Each server is the tie-breaker of one.
 fn two_with_databases(defaults: &Defaults) -> World {
     let settings = Settings { write_quorum: QuorumRule::Count(1), ..Settings::default() };
     let mut world = with_database(2, defaults, &settings);
@@ -271,7 +277,8 @@ fn two_with_databases(defaults: &Defaults) -> World {
     world
 }
 
-/// One of the two goes, at any moment between two looks at the duties, and the other writes on.
+/// Lets either server depart at any offset between two runs of the leader tasks, and checks that
+/// the other can still write.
 fn the_other_writes_on(defaults: &Defaults, goes: impl Fn(&mut World, usize)) {
     for leaver in [0, 1] {
         for offset_ms in (0..100).step_by(10) {
@@ -291,14 +298,14 @@ fn the_other_writes_on(defaults: &Defaults, goes: impl Fn(&mut World, usize)) {
 }
 
 #[test]
-fn a_dynamic_server_that_stops_takes_no_vote_along_that_a_shard_needs() {
+fn stopping_dynamic_server_leaves_shards_with_a_quorum() {
     the_other_writes_on(&dynamic(), |world, leaver| {
         world.command(leaver, Command::Stop);
     });
 }
 
 #[test]
-fn a_server_that_is_removed_takes_no_vote_along_that_a_shard_needs() {
+fn removed_server_leaves_shards_with_a_quorum() {
     for defaults in [Defaults::default(), dynamic()] {
         the_other_writes_on(&defaults, |world, leaver| {
             world.command(1 - leaver, remove(&format!("n{leaver}")));
@@ -307,16 +314,16 @@ fn a_server_that_is_removed_takes_no_vote_along_that_a_shard_needs() {
 }
 
 #[test]
-fn a_static_server_that_stops_takes_no_tie_breaker_along() {
+fn stopping_static_server_hands_over_its_tie_breakers() {
     the_other_writes_on(&Defaults::default(), |world, leaver| {
         world.command(leaver, Command::Stop);
     });
 }
 
-/// Whoever says that it left in good order has left shards that can decide, whenever its link to those who
-/// stay breaks; else it says that it could not.
+/// Whenever the link breaks, a server that reports a graceful shutdown has left every shard with a
+/// quorum.
 #[test]
-fn a_server_that_is_cut_off_while_it_stops_takes_no_needed_vote_along_in_good_order() {
+fn partition_during_shutdown_is_never_reported_as_graceful_if_a_vote_is_needed() {
     let (mut in_order, mut unheard) = (0, 0);
     for heals in [false, true] {
         for (leaver, ms) in (0..200).step_by(4).flat_map(|ms| [(0, ms), (1, ms)]) {
@@ -346,9 +353,10 @@ fn a_server_that_is_cut_off_while_it_stops_takes_no_needed_vote_along_in_good_or
     assert!(in_order > 0 && unheard > 0, "{in_order} {unheard}");
 }
 
-/// Seed 9738434: it is back after it was taken out, and is told to stop while there is nobody who says so.
+/// Regression for seed 9738434: a removed server restarts and is stopped while no peer is reachable
+/// to report its removal.
 #[test]
-fn a_server_that_is_out_and_cut_off_takes_no_needed_vote_along_in_good_order() {
+fn isolated_removed_server_never_stops_gracefully_if_its_vote_is_needed() {
     let mut unheard = 0;
     for leaver in [0, 1] {
         let mut world = two_with_databases(&dynamic());
@@ -374,12 +382,13 @@ fn a_server_that_is_out_and_cut_off_takes_no_needed_vote_along_in_good_order() {
             assert!(done(&reply), "n{leaver}, {name}: {reply:?}");
         }
     }
-    assert!(unheard > 0, "no shard needed it");
+    assert!(unheard > 0, "no shard needed the vote");
 }
 
-/// Both stop, at any moment after a database was made, and the one that the cluster is left to is back alone.
+/// Both servers stop at any time after a database is created, and the one left in the cluster
+/// restarts alone.
 #[test]
-fn a_server_that_stops_with_the_last_one_takes_no_needed_vote_along_in_good_order() {
+fn two_servers_stopping_together_leave_the_last_with_a_quorum() {
     for (first, ms) in (0..300).step_by(12).flat_map(|ms| [(0, ms), (1, ms)]) {
         let mut world = two_with_databases(&dynamic());
         let create = ConfigCommand::create_database("third", DatabaseId(9));
@@ -410,7 +419,7 @@ fn a_server_that_stops_with_the_last_one_takes_no_needed_vote_along_in_good_orde
 }
 
 #[test]
-fn of_five_dynamic_servers_three_stop_at_once_and_the_shards_go_on() {
+fn shards_stay_available_when_three_of_five_dynamic_servers_stop() {
     for first in 0..5 {
         let mut world = with_database(5, &dynamic(), &Settings::default());
         assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 5), "{world:?}");
@@ -419,15 +428,16 @@ fn of_five_dynamic_servers_three_stop_at_once_and_the_shards_go_on() {
             world.command(leaver, Command::Stop);
         }
         let stopped = |w: &World| leavers.iter().all(|n| w.machines[*n].stopped.is_some());
-        assert!(world.until(SECOND * 5, stopped), "from n{first} on: {world:?}");
+        assert!(world.until(SECOND * 5, stopped), "starting at n{first}: {world:?}");
         let reply = write(&mut world, (first + 3) % 5, insert(1));
-        assert!(done(&reply), "from n{first} on: {reply:?}");
+        assert!(done(&reply), "starting at n{first}: {reply:?}");
     }
 }
 
-/// Seed 9703344: the server did not know yet that it was one of the two who begin the shard.
+/// Regression for seed 9703344: the leaving server did not know yet that it was one of the shard's
+/// two initial voters.
 #[test]
-fn a_shard_that_is_created_while_its_owner_leaves_goes_on_without_it() {
+fn shard_created_while_its_owner_leaves_gets_a_leader() {
     let mut made = 0;
     for wait in 0..60 {
         let mut world = cluster(3, &dynamic());
@@ -448,12 +458,12 @@ fn a_shard_that_is_created_while_its_owner_leaves_goes_on_without_it() {
             assert!(world.until(SECOND * 5, led), "{wait}: {world:?}");
         }
     }
-    assert!(made > 0, "it was always gone before");
+    assert!(made > 0, "the server always left before the shard was created");
 }
 
-/// Whoever reads its status has to know why it is still there, and that there is a quorum without it.
+/// The status must explain why the node is still running, and must not report a lost quorum.
 #[test]
-fn who_is_taken_out_and_needed_by_a_shard_says_so_until_others_are_back() {
+fn removed_server_reports_the_shards_that_still_need_it() {
     let mut world = five_with_a_database_on(&["n1", "n2", "n3", "n4"]);
     let side = log(&world, 0, "side");
     world.kill(3);
@@ -468,7 +478,7 @@ fn who_is_taken_out_and_needed_by_a_shard_says_so_until_others_are_back() {
     assert!(world.until(SECOND * 10, stopped), "{world:?}");
 }
 
-/// Of five static servers `servers` hold "side".
+/// Five static servers, with the database `side` placed on `servers`.
 fn five_with_a_database_on(servers: &[&str]) -> World {
     let mut world = cluster(5, &Defaults::default());
     make_side(&mut world, servers, None);
@@ -477,7 +487,7 @@ fn five_with_a_database_on(servers: &[&str]) -> World {
     world
 }
 
-/// Makes "side" on `servers`.
+/// Creates the database `side` on `servers`.
 fn make_side(world: &mut World, servers: &[&str], owner: Option<&str>) -> Reply {
     let places = servers.iter().map(|name| PlaceRule::Server((*name).to_owned())).collect();
     let owner = owner.map(str::to_owned);
@@ -491,8 +501,8 @@ fn make_side(world: &mut World, servers: &[&str], owner: Option<&str>) -> Reply 
     world.machines[0].replies[&id].clone()
 }
 
-/// Another server gets the name of the fifth, which is away, and its place. The fifth comes back then, and is
-/// refused.
+/// Replaces the fifth server, which is away, with a new one of the same name. Then restarts the old
+/// one, whose join is rejected.
 fn succeed_the_fifth(world: &mut World) -> usize {
     let successor = world.add("n4", Defaults::default());
     world.start(successor);
@@ -506,9 +516,9 @@ fn succeed_the_fifth(world: &mut World) -> usize {
     successor
 }
 
-/// The shard cannot begin without it.
+/// The replaced server is the shard's only initial voter.
 #[test]
-fn who_is_out_begins_a_shard_that_was_created_while_it_was_away() {
+fn removed_server_initializes_a_shard_created_while_it_was_away() {
     let mut world = cluster(5, &Defaults::default());
     (0..4).for_each(|n| world.cut(n, 4));
     make_side(&mut world, &["n4"], None);
@@ -525,7 +535,7 @@ fn who_is_out_begins_a_shard_that_was_created_while_it_was_away() {
 }
 
 #[test]
-fn servers_that_are_removed_do_not_wait_for_a_database_that_was_dropped_since() {
+fn removed_servers_do_not_wait_for_a_dropped_database() {
     let mut world = five_with_a_database_on(&["n3", "n4"]);
     (0..3).for_each(|n| (3..5).for_each(|away| world.cut(n, away)));
     for change in [
@@ -544,13 +554,13 @@ fn servers_that_are_removed_do_not_wait_for_a_database_that_was_dropped_since() 
 }
 
 #[test]
-fn who_bears_the_name_of_the_only_holder_of_a_shard_gets_it_from_there() {
+fn successor_gets_a_shard_from_the_replaced_only_holder() {
     a_successor_gets_a_shard(false);
 }
 
-/// Out of the configuration, the holder leads the log and is the only one who can give a whole copy.
+/// The replaced server still leads the log and is the only possible donor.
 #[test]
-fn who_bears_the_name_of_the_only_holder_gets_a_whole_copy_where_the_log_begins_late() {
+fn successor_gets_a_snapshot_from_the_replaced_only_holder() {
     a_successor_gets_a_shard(true);
 }
 
@@ -569,7 +579,7 @@ fn a_successor_gets_a_shard(begins_late: bool) {
         assert!(done(&answer(&mut world, 0, id)));
     }
     world.kill(4);
-    // The old one holds what nobody else has.
+    // The old server holds the only copy.
     let successor = succeed_the_fifth(&mut world);
     let (old, log) = (world.id(4), log(&world, 0, "side"));
     let moved = |w: &World| w.node(successor).shard(log).is_some_and(|held| held.log().is_leader());

@@ -1,3 +1,6 @@
+//! The node lifecycle: bootstrap, join, failure, removal and restart, and the shared cluster
+//! helpers.
+
 use std::time::Duration;
 
 use super::world::World;
@@ -12,7 +15,7 @@ pub(super) fn dynamic() -> Defaults {
     Defaults { new_node_strategy: Registration::Dynamic, ..Defaults::default() }
 }
 
-/// `count` machines started at once and joined.
+/// A cluster of `count` machines that were started together.
 pub(super) fn cluster(count: usize, defaults: &Defaults) -> World {
     let mut world = World::new();
     for number in 0..count {
@@ -55,11 +58,11 @@ fn a_late_fourth_joins_quickly() {
 }
 
 #[test]
-fn a_newcomer_is_let_in_however_slow_the_disk_of_the_coordinator() {
+fn node_joins_despite_a_slow_coordinator_disk() {
     let mut world = cluster(1, &Defaults::default());
     world.machines[0].sync = SECOND * 3;
     world.add("late", Defaults::default());
-    // It takes as long until the two know each other.
+    // The slow disk also delays the link, so keep the new node from bootstrapping.
     world.machines[1].config.timings.found_wait = SECOND * 10;
     world.start(1);
     assert!(world.until(SECOND * 60, |w| w.agree(&[0, 1])), "{world:?}");
@@ -103,32 +106,32 @@ fn a_dynamic_cluster_shrinks_one_at_a_time_to_the_tie_breaker() {
 }
 
 #[test]
-fn without_the_tie_breaker_the_last_of_two_says_no_quorum_and_whom_it_needs() {
+fn survivor_of_two_without_the_tie_breaker_reports_no_quorum() {
     let mut world = cluster(2, &dynamic());
     world.kill(0);
     world.run(SECOND * 10);
     let status = world.node(1).status(world.now);
-    let reason = status.no_quorum.expect("no quorum is named");
+    let reason = status.no_quorum.expect("the lost quorum is reported");
     assert_eq!(reason.missing, vec!["n0".to_owned()]);
     assert_eq!(reason.tie_breaker, Some("n0".to_owned()));
-    assert_eq!(status_of(&world, 1, 0), Some(ServerStatus::Online), "nothing was decided");
+    assert_eq!(status_of(&world, 1, 0), Some(ServerStatus::Online), "nothing was committed");
     world.start(0);
     assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1])));
 }
 
 #[test]
-fn of_two_dynamic_servers_cut_apart_only_the_tie_breaker_decides() {
+fn of_two_partitioned_dynamic_servers_only_the_tie_breaker_commits() {
     let mut world = cluster(2, &dynamic());
     world.cut(0, 1);
     world.run(SECOND * 10);
     assert!(status_of(&world, 0, 1).is_none(), "the tie-breaker removed the other");
-    assert!(status_of(&world, 1, 0).is_some(), "the other removed nobody");
+    assert!(status_of(&world, 1, 0).is_some(), "the other server removed no one");
     world.heal();
     assert!(world.until(SECOND * 10, |w| w.agree(&[0, 1])));
 }
 
 #[test]
-fn a_minority_never_removes_a_server() {
+fn minority_never_removes_a_server() {
     let mut world = cluster(3, &dynamic());
     world.cut(0, 1);
     world.cut(0, 2);
@@ -161,7 +164,7 @@ fn a_graceful_stop_of_a_dynamic_server_removes_it_at_once() {
 }
 
 #[test]
-fn a_graceful_stop_of_a_static_tie_breaker_leaves_the_other_able_to_decide() {
+fn graceful_stop_of_a_static_tie_breaker_leaves_a_quorum() {
     let mut world = cluster(2, &Defaults::default());
     world.command(0, Command::Stop);
     assert!(world.until(SECOND * 3, |w| w.machines[0].stopped.is_some()));
@@ -179,7 +182,7 @@ fn a_graceful_stop_of_a_static_tie_breaker_leaves_the_other_able_to_decide() {
 }
 
 #[test]
-fn two_servers_that_leave_at_once_do_not_hand_the_office_to_and_fro() {
+fn two_stopping_servers_do_not_pass_leadership_back_and_forth() {
     let mut world = cluster(3, &Defaults::default());
     world.kill(2);
     world.run(SECOND * 7);
@@ -195,7 +198,7 @@ fn two_servers_that_leave_at_once_do_not_hand_the_office_to_and_fro() {
 }
 
 #[test]
-fn a_server_removed_while_it_was_down_asks_to_be_let_in_when_it_is_started() {
+fn server_removed_while_down_rejoins_on_restart() {
     let mut world = cluster(3, &Defaults::default());
     world.kill(2);
     world.run(SECOND * 7);
@@ -222,7 +225,7 @@ fn a_full_stop_and_a_start_in_reverse_order_ends_with_one_cluster() {
 }
 
 #[test]
-fn a_cluster_of_one_is_back_without_being_welcomed_by_anybody() {
+fn single_server_restarts_without_any_peer() {
     let mut world = cluster(1, &Defaults::default());
     world.kill(0);
     world.start(0);
@@ -243,9 +246,10 @@ fn a_duplicate_name_is_refused_before_anything_changes() {
     assert_eq!(world.node(2).state(), State::Joining);
 }
 
-/// Its own name it would give to the next that asks, once it is listed as away, with all that it has.
+/// Once it is recorded as away, a joining node could otherwise replace it while it still holds
+/// data.
 #[test]
-fn a_server_that_is_about_to_stop_keeps_its_name_until_it_is_gone() {
+fn stopping_server_keeps_its_name_until_it_has_stopped() {
     let mut world = cluster(2, &Defaults::default());
     let first = coordinator(&world, 0);
     let name = format!("n{first}");
@@ -286,9 +290,10 @@ fn a_restored_old_directory_is_stale() {
     assert!(matches!(world.machines[2].stopped, Some(StopReason::StaleDisk(_))));
 }
 
-/// Its start is one that everybody remembers. Let in anew it would vote, and know neither its log nor its vote.
+/// Its incarnation is known to all peers. If it rejoined, it would vote without its earlier log and
+/// vote.
 #[test]
-fn a_voter_put_back_to_before_it_joined_is_stale() {
+fn voter_restored_to_before_its_join_is_stale() {
     for led_by_another in [false, true] {
         let mut world = cluster(2, &Defaults::default());
         world.add("n2", Defaults::default());
@@ -301,7 +306,7 @@ fn a_voter_put_back_to_before_it_joined_is_stale() {
         assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2])), "{world:?}");
         let leader = coordinator(&world, 0);
         if led_by_another {
-            // Whoever leads now has heard of nothing that it acknowledged.
+            // The new leader has seen none of its acknowledgements.
             let peer = 1 - leader;
             world.kill(leader);
             assert!(world.until(SECOND * 5, |w| {
@@ -322,14 +327,14 @@ fn a_voter_put_back_to_before_it_joined_is_stale() {
 }
 
 #[test]
-fn a_wrong_password_is_refused_and_disturbs_nobody() {
+fn wrong_password_is_refused_without_affecting_the_cluster() {
     let mut world = cluster(2, &Defaults::default());
     let version = world.node(0).configuration().unwrap().version;
     world.add("stranger", Defaults::default());
     world.machines[2].password = "wrong";
     world.start(2);
     world.run(SECOND * 5);
-    assert!(world.node(2).cluster().is_none(), "it does not found a cluster of its own");
+    assert!(world.node(2).cluster().is_none(), "the node must not bootstrap its own cluster");
     assert!(!world.node(2).status(world.now).refused.is_empty());
     assert_eq!(world.node(0).configuration().unwrap().version, version);
     assert!(world.machines[2].events.iter().any(|e| matches!(e, Event::Refused { .. })));
@@ -340,7 +345,7 @@ fn a_wrong_password_is_refused_and_disturbs_nobody() {
 }
 
 #[test]
-fn two_empty_clusters_of_one_name_become_one() {
+fn two_empty_clusters_of_one_group_merge() {
     let mut world = World::new();
     for number in 0..4 {
         world.add(&format!("n{number}"), Defaults::default());
@@ -356,7 +361,7 @@ fn two_empty_clusters_of_one_name_become_one() {
     assert!(world.until(SECOND * 15, |w| {
         w.machines.iter().filter(|m| m.stopped.is_some()).count() == 2
     }));
-    // What the server does: the directory moves aside, a new id joins the other cluster.
+    // Do what the server does: archive the directory and join the other cluster with a new id.
     let gone: Vec<usize> = (0..4).filter(|n| world.machines[*n].stopped.is_some()).collect();
     for number in &gone {
         let Some(StopReason::Dissolved { from, .. }) = world.machines[*number].stopped.clone()
@@ -371,7 +376,7 @@ fn two_empty_clusters_of_one_name_become_one() {
 }
 
 #[test]
-fn expect_refuses_the_first_database_until_so_many_servers_are_in() {
+fn expect_rejects_the_first_database_until_enough_servers_joined() {
     let mut world = cluster(2, &Defaults { expect: 3, ..Defaults::default() });
     let create = |w: &mut World| {
         let name = "demo".to_owned();
@@ -405,15 +410,15 @@ fn an_operator_changes_role_and_removes_a_server() {
     assert_eq!(world.machines[2].stopped, Some(StopReason::Removed));
     assert!(world.until(SECOND, |w| w.agree(&[0, 1])));
     world.start(2);
-    assert!(world.until(SECOND * 3, |w| w.agree(&[0, 1, 2])), "started again, it is let in");
+    assert!(world.until(SECOND * 3, |w| w.agree(&[0, 1, 2])), "the restarted server rejoins");
 }
 
 #[test]
-fn a_paused_node_removes_nobody() {
+fn paused_node_removes_no_server() {
     let mut world = cluster(2, &dynamic());
     let leader = coordinator(&world, 0);
     assert_eq!(leader, 0);
-    // The process stands still for 20 s; its peer's packets wait.
+    // The process is paused for 20 s.
     let node = world.machines[0].node.take().unwrap();
     world.run(SECOND * 20);
     world.machines[0].node = Some(node);
@@ -423,9 +428,9 @@ fn a_paused_node_removes_nobody() {
     assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1])));
 }
 
-/// Its pauses are not the silence of others, and do not end it either.
+/// A pause neither counts as silence of the peers nor resets that silence.
 #[test]
-fn a_server_that_stutters_does_not_keep_a_dead_one_from_being_removed() {
+fn frequent_pauses_do_not_prevent_failure_detection() {
     let defaults = Defaults { auto_remove: AutoRemove::AfterMs(6_000), ..dynamic() };
     let mut world = cluster(3, &defaults);
     let leader = coordinator(&world, 0);
@@ -442,7 +447,7 @@ fn a_server_that_stutters_does_not_keep_a_dead_one_from_being_removed() {
 }
 
 #[test]
-fn either_of_two_can_be_removed_and_stops_only_when_its_vote_is_not_needed_any_more() {
+fn removed_server_of_two_stops_only_when_its_vote_is_not_needed() {
     for gone in 0..2 {
         let mut world = cluster(2, &Defaults::default());
         let stays = 1 - gone;
@@ -455,7 +460,7 @@ fn either_of_two_can_be_removed_and_stops_only_when_its_vote_is_not_needed_any_m
 }
 
 #[test]
-fn a_server_that_joined_later_finds_out_a_restored_directory_too() {
+fn late_joiner_detects_a_restored_directory() {
     let mut world = cluster(3, &Defaults::default());
     let old = world.machines[2].disk.clone();
     world.kill(2);
@@ -467,7 +472,7 @@ fn a_server_that_joined_later_finds_out_a_restored_directory_too() {
     assert!(world.until(SECOND * 3, |w| w.agree(&[0, 1, 2, 3])));
     world.kill(2);
     world.machines[2].disk = old;
-    // Those that have met the later start are out of its reach.
+    // Partition it from the servers that met its later incarnation.
     world.cut(0, 2);
     world.cut(1, 2);
     world.start(2);
@@ -476,20 +481,21 @@ fn a_server_that_joined_later_finds_out_a_restored_directory_too() {
 }
 
 #[test]
-fn a_server_that_joined_after_a_removal_finds_out_an_old_copy_of_what_was_removed() {
+fn late_joiner_detects_an_old_directory_of_a_removed_server() {
     let mut world = cluster(3, &Defaults::default());
     let old = world.machines[2].disk.clone();
     world.kill(2);
     world.start(2);
     assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2])));
     world.run(SECOND);
-    let server = world.machines[2].config.name.clone().expect("it has a name");
+    let server = world.machines[2].config.name.clone().expect("the server has a name");
     world.command(0, Command::RemoveServer { server });
     assert!(world.until(SECOND * 5, |w| w.machines[2].stopped.is_some() && w.agree(&[0, 1])));
     world.add("n3", Defaults::default());
     world.start(3);
     assert!(world.until(SECOND * 3, |w| w.agree(&[0, 1, 3])));
-    // Those that have met the later start are out of its reach, and the newcomer would let it in.
+    // Partition it from the servers that met its later incarnation, so only the new server can
+    // detect it.
     world.machines[2].disk = old;
     world.cut(0, 2);
     world.cut(1, 2);

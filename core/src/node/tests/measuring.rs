@@ -1,5 +1,5 @@
-//! What every node has measured, gathered by one: whoever does not answer is named, and never counted
-//! as zero.
+//! Collecting statistics from all servers. A server that does not respond is reported as such,
+//! never as zero.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ fn gathered(world: &mut World, at: usize) -> Told {
 
 fn of<'a>(told: &'a Told, world: &World, number: usize) -> &'a Result<Measures, NoMeasures> {
     let of = |node: NodeId| told.iter().find(|(of, _)| *of == node).map(|(_, measures)| measures);
-    of(world.id(number)).expect("every server is in it")
+    of(world.id(number)).expect("every server is listed")
 }
 
 fn three() -> World {
@@ -36,7 +36,7 @@ fn three() -> World {
 }
 
 #[test]
-fn every_server_tells_what_it_owns_and_how_long_the_others_take() {
+fn every_server_reports_its_owned_shards_and_follower_latency() {
     let mut world = three();
     for key in 0..20 {
         assert!(done(&write(&mut world, 1, insert(key))));
@@ -46,13 +46,13 @@ fn every_server_tells_what_it_owns_and_how_long_the_others_take() {
         let told = gathered(&mut world, asked);
         assert_eq!(told.len(), 3);
         let measures =
-            |number: usize| of(&told, &world, number).as_ref().expect("all are in reach");
+            |number: usize| of(&told, &world, number).as_ref().expect("all servers are reachable");
         let owner = measures(0);
         let term = world.node(0).shard(log).unwrap().log().term();
         assert_eq!(owner.owned, [Owned { log, term, refuses: None }]);
         for (follower, (node, latency)) in [1, 2].into_iter().zip(&owner.followers) {
             assert_eq!(*node, world.id(follower));
-            // A message there and one back take a millisecond each, the disk one more.
+            // Each direction takes one millisecond, and the disk one more.
             assert!(latency.acknowledged >= 20, "{latency:?}");
             assert!((2_000..=4_000).contains(&latency.average_us().unwrap()), "{latency:?}");
             assert!((2_000..=20_000).contains(&latency.worst_us), "{latency:?}");
@@ -68,11 +68,11 @@ fn every_server_tells_what_it_owns_and_how_long_the_others_take() {
 }
 
 #[test]
-fn whoever_is_gone_or_silent_is_named_and_the_others_tell_all_the_same() {
+fn unreachable_and_silent_servers_are_reported_with_the_rest() {
     let mut world = three();
     world.kill(2);
     world.run(Duration::from_millis(50));
-    // Nothing of it comes any more, though its link stands.
+    // Its link stays open, but its packets are dropped.
     world.deafen(1, 0);
     let told = gathered(&mut world, 0);
     assert!(of(&told, &world, 0).is_ok());
@@ -81,7 +81,7 @@ fn whoever_is_gone_or_silent_is_named_and_the_others_tell_all_the_same() {
 }
 
 #[test]
-fn who_is_asked_and_cut_off_meanwhile_is_out_of_reach() {
+fn server_that_disconnects_during_collection_is_unreachable() {
     let mut world = three();
     let id = world.command(0, Command::Measure { timeout: SECOND * 60 });
     world.kill(1);
@@ -97,21 +97,21 @@ fn who_is_asked_and_cut_off_meanwhile_is_out_of_reach() {
 }
 
 #[test]
-fn an_owner_that_reaches_too_few_says_so_and_whom_it_lacks() {
+fn owner_below_its_write_quorum_reports_the_missing_servers() {
     let settings = Settings { write_quorum: QuorumRule::All, ..places(&["n0", "n1", "n2"]) };
     let mut world = with_database(3, &Defaults::default(), &settings);
     assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{world:?}");
     world.kill(1);
     let waits = |w: &World| w.node(0).measures(w.now, Vec::new()).owned[0].refuses.is_some();
-    assert!(world.until(SECOND * 5, waits), "a majority is there: it goes on leading");
+    assert!(world.until(SECOND * 5, waits), "the owner keeps leading with a majority");
     let told = gathered(&mut world, 2);
-    let owned = &of(&told, &world, 0).as_ref().expect("it is in reach").owned;
+    let owned = &of(&told, &world, 0).as_ref().expect("the owner is reachable").owned;
     let missing = vec![world.id(1)];
     assert_eq!(owned[0].refuses, Some(ShardError::NoQuorum { missing, needed: 3, voters: 3 }));
 }
 
 #[test]
-fn a_node_that_is_in_no_cluster_tells_of_itself() {
+fn node_without_a_cluster_reports_only_itself() {
     let mut world = World::new();
     let alone = world.add("n0", Defaults::default());
     world.start(alone);
@@ -120,7 +120,7 @@ fn a_node_that_is_in_no_cluster_tells_of_itself() {
 }
 
 #[test]
-fn too_many_who_gather_are_told_to_come_back() {
+fn too_many_concurrent_collections_are_rejected_as_busy() {
     let mut world = three();
     world.deafen(1, 0);
     let ids: Vec<_> =

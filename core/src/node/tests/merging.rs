@@ -1,4 +1,4 @@
-//! Clusters of one name that meet, and what is left of them.
+//! Merges between clusters of the same group, and recovery.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ fn create(name: &str) -> Command {
     Command::Change(ConfigCommand::create_database(name, crate::DatabaseId(1)))
 }
 
-/// Clusters of the sizes given, that do not see each other yet.
+/// Clusters of the given sizes, partitioned from each other.
 pub(super) fn apart(sizes: &[usize]) -> (World, Vec<Vec<usize>>) {
     let mut world = World::new();
     let mut groups = Vec::new();
@@ -37,7 +37,8 @@ pub(super) fn apart(sizes: &[usize]) -> (World, Vec<Vec<usize>>) {
     (world, groups)
 }
 
-/// What the server does when its cluster has dissolved: a new directory, a new id.
+/// Does what the server does after a dissolution: archives the directory and restarts with a new
+/// id.
 pub(super) fn restart_the_dissolved(world: &mut World) -> usize {
     let mut restarted = 0;
     for number in 0..world.machines.len() {
@@ -56,7 +57,7 @@ pub(super) fn restart_the_dissolved(world: &mut World) -> usize {
     restarted
 }
 
-/// Lets time pass, restarting whoever has dissolved, until all are one cluster.
+/// Runs for up to `seconds`, restarting dissolved nodes, until all machines form one cluster.
 pub(super) fn become_one(world: &mut World, seconds: u32) -> bool {
     let all: Vec<usize> = (0..world.machines.len()).collect();
     for _ in 0..seconds * 4 {
@@ -98,7 +99,7 @@ fn the_cluster_with_a_database_survives_whatever_its_id() {
 }
 
 #[test]
-fn two_clusters_with_databases_report_a_split_and_go_on_serving() {
+fn two_clusters_with_databases_report_a_split_and_keep_serving() {
     reaches!(SplitSeen);
     let (mut world, groups) = apart(&[2, 2]);
     for group in &groups {
@@ -123,7 +124,7 @@ fn two_clusters_with_databases_report_a_split_and_go_on_serving() {
 #[test]
 fn a_straggler_of_a_dissolved_cluster_follows_it() {
     let (mut world, groups) = apart(&[3, 3]);
-    // One of each is away when the two meet.
+    // One server of each cluster is down during the merge.
     world.kill(groups[0][2]);
     world.kill(groups[1][2]);
     world.heal();
@@ -140,7 +141,7 @@ fn a_straggler_of_a_dissolved_cluster_follows_it() {
 }
 
 #[test]
-fn a_straggler_is_told_although_nothing_else_is_new() {
+fn straggler_follows_even_if_the_cluster_is_otherwise_idle() {
     reaches!(StragglerFollows);
     for victim in [2, 5] {
         let (mut world, _) = apart(&[3, 3]);
@@ -159,7 +160,7 @@ fn a_straggler_is_told_although_nothing_else_is_new() {
 }
 
 #[test]
-fn who_is_told_to_stop_while_its_cluster_ends_stops() {
+fn stop_command_during_a_dissolution_stops_the_node() {
     for wait in (0..1_500).step_by(30).map(Duration::from_millis) {
         let (mut world, _) = apart(&[2, 2]);
         world.heal();
@@ -170,14 +171,17 @@ fn who_is_told_to_stop_while_its_cluster_ends_stops() {
         for (number, id) in told {
             let machine = &world.machines[number];
             let dissolved = matches!(machine.stopped, Some(StopReason::Dissolved { .. }));
-            assert!(machine.stopped.is_some() && !dissolved, "{wait:?}: n{number} goes on");
-            assert!(machine.replies.contains_key(&id), "{wait:?}: n{number} says nothing");
+            assert!(
+                machine.stopped.is_some() && !dissolved,
+                "{wait:?}: n{number} did not stop as requested"
+            );
+            assert!(machine.replies.contains_key(&id), "{wait:?}: n{number} did not reply");
         }
     }
 }
 
 #[test]
-fn a_coordinator_that_dies_in_the_middle_of_a_merge_stops_nothing() {
+fn merge_completes_despite_a_crash_at_any_point() {
     for victim in 0..6 {
         for ms in [1, 3, 5, 7, 9, 12, 20, 60, 400, 1_100] {
             let (mut world, _) = apart(&[3, 3]);
@@ -204,7 +208,7 @@ fn an_offer_to_a_cluster_without_quorum_does_not_keep_this_one_from_dissolving()
     let mut by_id: Vec<(Option<ClusterId>, usize)> =
         (0..3).map(|g| (world.node(groups[g][0]).cluster(), g)).collect();
     by_id.sort();
-    // The pair is to be the one without a quorum: it holds a database or has the largest id.
+    // The two-server cluster loses its quorum.
     let lame = groups[2].clone();
     world.kill(lame[0]);
     world.run(SECOND * 2);
@@ -223,14 +227,14 @@ fn an_offer_to_a_cluster_without_quorum_does_not_keep_this_one_from_dissolving()
 }
 
 #[test]
-fn a_new_node_joins_the_cluster_that_can_let_it_in() {
+fn new_node_joins_the_cluster_that_has_a_quorum() {
     for lame in [0, 1] {
         let (mut world, groups) = apart(&[2, 2]);
         for group in &groups {
             world.command(group[0], create("demo"));
         }
         world.run(SECOND);
-        // Of one cluster only the second server is left: it has no quorum.
+        // One cluster loses its tie-breaker, and with it its quorum.
         world.kill(groups[lame][0]);
         world.heal();
         world.run(SECOND * 2);
@@ -245,7 +249,7 @@ fn a_new_node_joins_the_cluster_that_can_let_it_in() {
 }
 
 #[test]
-fn after_a_recovery_the_old_members_follow_if_they_hold_nothing() {
+fn old_members_without_databases_follow_a_recovered_cluster() {
     let mut world = cluster(3, &Defaults::default());
     (0..3).for_each(|n| world.kill(n));
     recover(&mut world, 2);
@@ -258,7 +262,7 @@ fn after_a_recovery_the_old_members_follow_if_they_hold_nothing() {
 }
 
 #[test]
-fn after_a_recovery_old_members_with_databases_keep_them_and_count_the_survivor_as_gone() {
+fn old_members_with_databases_stay_separate_from_a_recovered_cluster() {
     let mut world = cluster(3, &Defaults::default());
     world.command(0, create("demo"));
     world.run(SECOND);
@@ -277,10 +281,14 @@ fn after_a_recovery_old_members_with_databases_keep_them_and_count_the_survivor_
     assert_ne!(world.node(0).cluster(), recovered);
     assert_eq!(world.node(0).cluster(), world.node(1).cluster());
     let away = Some(crate::configuration::ServerStatus::Away);
-    assert_eq!(super::lifecycle::status_of(&world, 0, 2), away, "it is in another cluster now");
+    assert_eq!(
+        super::lifecycle::status_of(&world, 0, 2),
+        away,
+        "the survivor is in another cluster now"
+    );
     assert!(world.agree(&[2]));
     assert!((0..3).all(|n| world.node(n).status(world.now).split_with.len() == 1), "{world:?}");
-    // An operator takes the reason away.
+    // An operator resolves the conflict.
     world.command(2, Command::Change(ConfigCommand::DropDatabase { name: "demo".to_owned() }));
     assert!(become_one(&mut world, 30), "{world:?}");
     assert_ne!(world.node(2).cluster(), recovered);
@@ -296,7 +304,7 @@ pub(super) fn recover(world: &mut World, number: usize) {
 }
 
 #[test]
-fn a_recovery_cut_short_decides_nothing_and_can_be_done_again() {
+fn interrupted_recovery_commits_nothing_and_can_be_repeated() {
     for kept in 0..3 {
         let mut world = cluster(3, &Defaults::default());
         (0..3).for_each(|n| world.kill(n));
@@ -319,7 +327,7 @@ fn a_recovery_cut_short_decides_nothing_and_can_be_done_again() {
 }
 
 #[test]
-fn a_server_that_never_learnt_of_its_admission_does_not_count_for_expect() {
+fn server_unaware_of_its_admission_does_not_count_for_expect() {
     let mut world = World::new();
     for number in 0..5 {
         world.add(&format!("n{number}"), Defaults { expect: 3, ..Defaults::default() });
@@ -332,7 +340,7 @@ fn a_server_that_never_learnt_of_its_admission_does_not_count_for_expect() {
     }
     (0..4).for_each(|n| world.start(n));
     assert!(world.until(SECOND * 5, |w| w.agree(&one) && w.agree(&two)));
-    // The fifth asks to be let in here, and loses the connection before it hears that it is.
+    // The fifth node is admitted here, but disconnects before it receives the response.
     two.iter().for_each(|n| world.cut(*n, 4));
     world.start(4);
     let there = |w: &World, at: usize| {
@@ -347,7 +355,7 @@ fn a_server_that_never_learnt_of_its_admission_does_not_count_for_expect() {
         }
     }
     assert_eq!(world.node(4).cluster(), None);
-    assert!(world.until(SECOND * 10, |w| w.agree(&[2, 3, 4])), "it joins the other cluster");
+    assert!(world.until(SECOND * 10, |w| w.agree(&[2, 3, 4])), "the node joins the other cluster");
     let ids = [world.command(0, create("demo")), world.command(2, create("demo"))];
     world.run(SECOND);
     let refused = &world.machines[0].replies[&ids[0]];
@@ -357,7 +365,7 @@ fn a_server_that_never_learnt_of_its_admission_does_not_count_for_expect() {
 }
 
 #[test]
-fn an_offer_is_taken_back_once_however_slow_the_disk() {
+fn offer_is_withdrawn_only_once_on_a_slow_disk() {
     reaches!(OfferWithdrawn);
     let (mut world, _) = apart(&[1, 1]);
     let cluster = |w: &World, n: usize| w.node(n).cluster().unwrap();
@@ -369,7 +377,7 @@ fn an_offer_is_taken_back_once_however_slow_the_disk() {
         document.is_some_and(|d| d.absorbed.contains_key(&other))
     };
     assert!(world.until(SECOND * 5, offered));
-    // Before the other can dissolve it is cut off, and holds a database when it is seen again.
+    // The other cluster is partitioned before it can dissolve, and creates a database meanwhile.
     world.cut(a, b);
     world.machines[a].sync = SECOND * 60;
     world.run(SECOND);
@@ -386,7 +394,7 @@ fn an_offer_is_taken_back_once_however_slow_the_disk() {
 }
 
 #[test]
-fn a_seeker_that_one_cluster_refuses_asks_the_next() {
+fn node_rejected_by_one_cluster_tries_the_next() {
     let (mut world, groups) = apart(&[2, 2]);
     for group in &groups {
         world.command(group[0], create("demo"));
@@ -397,14 +405,14 @@ fn a_seeker_that_one_cluster_refuses_asks_the_next() {
     let other = groups[1 - first].clone();
     world.heal();
     world.run(SECOND * 2);
-    // In the cluster that is asked first its name is taken.
+    // Its name is taken in the cluster that it tries first.
     let fresh = world.add(&format!("n{}", groups[first][0]), Defaults::default());
     world.start(fresh);
     assert!(world.until(SECOND * 10, |w| w.agree(&[other[0], other[1], fresh])), "{world:?}");
 }
 
 #[test]
-fn a_cluster_that_has_ended_says_so_again_where_its_answer_was_lost() {
+fn dissolved_cluster_confirms_again_if_its_response_was_lost() {
     reaches!(DissolvedUnheard);
     let (mut world, groups) = apart(&[2, 2]);
     let cluster = |w: &World, n: usize| w.node(n).cluster().unwrap();
@@ -420,7 +428,7 @@ fn a_cluster_that_has_ended_says_so_again_where_its_answer_was_lost() {
     world.heal();
     let offered = |w: &World| !w.node(stays[0]).configuration().unwrap().absorbed.is_empty();
     assert!(world.until(SECOND * 5, offered), "{world:?}");
-    // Whoever coordinates there is heard by nobody, and stays a moment to tell its follower.
+    // The dissolving coordinator's packets are dropped, so it lingers for its follower.
     world.deaf.extend([stays[0], stays[1], goes[1]].map(|other| (goes[0], other)));
     let ended = |w: &World| w.node(goes[0]).configuration().unwrap().dissolved_into.is_some();
     assert!(world.until(SECOND * 5, ended), "{world:?}");
@@ -433,14 +441,14 @@ fn a_cluster_that_has_ended_says_so_again_where_its_answer_was_lost() {
 }
 
 #[test]
-fn of_two_that_offer_to_take_each_other_in_one_gives_way() {
+fn crossed_offers_are_resolved() {
     reaches!(OffersCrossed);
     let (mut world, _) = apart(&[1, 1]);
     let cluster = |w: &World, n: usize| w.node(n).cluster().unwrap();
     let last = |w: &World, n: usize| w.node(n).status(w.now).last_index;
     let (small, large) = if cluster(&world, 0) < cluster(&world, 1) { (0, 1) } else { (1, 0) };
-    // The offer of the one with the smaller id is long on its way to the disk, and meanwhile it does not
-    // hear that the other has got a database, and offers too.
+    // The smaller id's offer is slow to commit. Meanwhile it misses that the other cluster has
+    // created a database and made an offer too.
     world.machines[small].sync = SECOND / 10;
     let before = last(&world, small);
     world.heal();
@@ -451,5 +459,5 @@ fn of_two_that_offer_to_take_each_other_in_one_gives_way() {
     world.deaf.clear();
     let kept = cluster(&world, large);
     assert!(become_one(&mut world, 60), "{world:?}");
-    assert_eq!(cluster(&world, large), kept, "the one with the database goes on");
+    assert_eq!(cluster(&world, large), kept, "the cluster with the database survives");
 }

@@ -1,4 +1,4 @@
-//! The lifecycle, one property a test, in a kind world.
+//! Tests of complete nodes in a deterministic, fault-free environment.
 
 mod admission;
 mod barrier;

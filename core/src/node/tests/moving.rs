@@ -1,4 +1,4 @@
-//! Shards that move, and what is owed to them, while some of their servers are gone, behind, or slow.
+//! Moving shards, and shard leaders' requests, while servers are down, lagging or slow.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,7 +15,7 @@ pub(super) fn places(names: &[&str]) -> Settings {
     Settings { places, ..Settings::default() }
 }
 
-/// The database moves, and follows these settings.
+/// Reconfigures `demo` with these settings and waits for the change to be applied.
 pub(super) fn configure(world: &mut World, at: usize, settings: Settings) {
     let id = world.node(at).configuration().unwrap().databases["demo"].id;
     let rules = Box::new(DatabaseRules { settings, shards: BTreeMap::new() });
@@ -27,7 +27,7 @@ pub(super) fn configure(world: &mut World, at: usize, settings: Settings) {
     assert!(world.until(SECOND * 5, after), "{world:?}");
 }
 
-/// Logs are let go of as soon as they may be.
+/// Restarts all machines with the most aggressive log compaction.
 fn keep_short_logs(world: &mut World) {
     for at in 0..world.machines.len() {
         let limits = world.machines[at].config.shards.as_mut().unwrap();
@@ -37,8 +37,8 @@ fn keep_short_logs(world: &mut World) {
     }
 }
 
-/// The database lies on the first three of five servers, and the third is away for so long that the
-/// others have let go of the log that it would need. There are 20 rows; behind which entry the log begins.
+/// Places 20 rows on the first three of five servers. The third is down, and the others have
+/// compacted the entries that it needs. Also returns their snapshot index.
 fn one_left_behind() -> (World, LogId, Index) {
     let mut world = with_database(5, &Defaults::default(), &places(&["n0", "n1", "n2"]));
     let log = log(&world, 0, "demo");
@@ -58,7 +58,7 @@ fn one_left_behind() -> (World, LogId, Index) {
 }
 
 #[test]
-fn a_shard_is_not_left_to_a_voter_that_is_still_far_behind() {
+fn shard_is_not_left_to_a_lagging_voter() {
     let (mut world, log, begins) = one_left_behind();
     world.machines[2].filing = SECOND * 600;
     world.start(2);
@@ -80,9 +80,9 @@ fn a_shard_is_not_left_to_a_voter_that_is_still_far_behind() {
 }
 
 #[test]
-fn a_voter_without_a_place_is_mended_while_its_vote_is_needed() {
+fn unplaced_voter_is_repaired_while_its_vote_is_needed() {
     let (mut world, log, begins) = one_left_behind();
-    // Of the three voters one is left, and all lose their place.
+    // Only one of the three voters is running when all lose their placement.
     world.kill(1);
     configure(&mut world, 0, places(&["n3", "n4"]));
     world.start(2);
@@ -98,9 +98,9 @@ fn a_voter_without_a_place_is_mended_while_its_vote_is_needed() {
 }
 
 #[test]
-fn a_voter_whose_name_another_bears_is_mended_while_its_vote_is_needed() {
+fn replaced_voter_is_repaired_while_its_vote_is_needed() {
     let (mut world, log, begins) = one_left_behind();
-    // Another takes over its name and its place, and is slow to get a copy.
+    // A new server takes over its name and placement, but is slow to get a copy.
     let late = world.add("n2", Defaults::default());
     world.machines[late].filing = SECOND * 600;
     world.start(late);
@@ -120,7 +120,7 @@ fn a_voter_whose_name_another_bears_is_mended_while_its_vote_is_needed() {
 }
 
 #[test]
-fn what_the_leader_of_a_shard_asks_again_and_again_is_one_entry_however_slow_its_commit_is() {
+fn repeated_leader_requests_are_deduplicated_while_commits_are_slow() {
     let mut world = with_database(3, &Defaults::default(), &Settings::default());
     let log = log(&world, 0, "demo");
     assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 3), "{world:?}");
@@ -132,8 +132,8 @@ fn what_the_leader_of_a_shard_asks_again_and_again_is_one_entry_however_slow_its
     }
     let last = |w: &World| w.node(leads).status(w.now).last_index;
     let before = last(&world);
-    // Its copy is not whole any more, and nobody can give it another: whoever leads the shard wants the
-    // document to say so.
+    // One copy fails and cannot be replaced, so the shard's leader keeps requesting a status
+    // change.
     for machine in &mut world.machines {
         machine.files.get_mut(&log).unwrap().fail = Some(Fault::Full("no space".to_owned()));
     }
@@ -149,9 +149,9 @@ fn what_the_leader_of_a_shard_asks_again_and_again_is_one_entry_however_slow_its
     assert_eq!(online(&world, leads, "demo"), 3, "{world:?}");
 }
 
-/// Each that comes online makes void what was judged of the others before.
+/// Each status change invalidates the pending requests for the other copies.
 #[test]
-fn copies_that_are_whole_come_online_one_after_the_other_and_nothing_is_asked_in_vain() {
+fn copies_come_online_one_at_a_time_without_rejected_entries() {
     let mut world = cluster(7, &Defaults::default());
     let last = |w: &World| w.node(0).configuration_log().unwrap().last_index().0;
     let before = last(&world);
@@ -159,7 +159,7 @@ fn copies_that_are_whole_come_online_one_after_the_other_and_nothing_is_asked_in
     let began = world.now;
     assert!(world.until(SECOND * 5, |w| online(w, 0, "demo") == 7), "{world:?}");
     let (took, entries) = (world.now.since(began), last(&world) - before);
-    // It is made and founded, and each copy comes online.
+    // One entry per copy, plus the creation and the log initialization.
     assert!(entries <= 7 + 3, "{entries} entries");
     assert!(took < SECOND, "{took:?}");
 }

@@ -1,4 +1,4 @@
-//! Crashes after which only a prefix of what was being written is there.
+//! Crashes that leave only a prefix of the pending writes, and slow disks.
 
 use super::lifecycle::{SECOND, cluster, coordinator, dynamic};
 use super::world::World;
@@ -7,7 +7,7 @@ use crate::marks::reaches;
 use crate::{Command, Reply};
 
 #[test]
-fn a_joiner_that_dies_after_any_of_its_writes_joins_after_the_restart() {
+fn joining_node_recovers_from_a_crash_after_any_write() {
     for writes in 0..24 {
         let mut world = cluster(2, &Defaults::default());
         world.add("n2", Defaults::default());
@@ -27,7 +27,7 @@ fn a_joiner_that_dies_after_any_of_its_writes_joins_after_the_restart() {
 }
 
 #[test]
-fn a_founder_that_dies_after_any_of_its_writes_founds_or_goes_on() {
+fn bootstrapping_node_recovers_from_a_crash_after_any_write() {
     for writes in 0..12 {
         let mut world = World::new();
         world.add("n0", Defaults::default());
@@ -42,7 +42,7 @@ fn a_founder_that_dies_after_any_of_its_writes_founds_or_goes_on() {
 }
 
 #[test]
-fn what_a_founding_that_was_cut_short_has_left_does_no_harm_in_another_cluster() {
+fn leftovers_of_an_interrupted_bootstrap_are_harmless_in_another_cluster() {
     for founding in 0..8 {
         for joining in [usize::MAX, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 12] {
             let mut world = World::new();
@@ -54,7 +54,7 @@ fn what_a_founding_that_was_cut_short_has_left_does_no_harm_in_another_cluster()
             world.run(SECOND * 2);
             if world.machines[0].node.is_some() || world.machines[0].disk.identity.cluster.is_some()
             {
-                continue; // It has founded: another test's matter.
+                continue; // The bootstrap completed, which another test covers.
             }
             world.start(1);
             world.start(2);
@@ -75,7 +75,7 @@ fn what_a_founding_that_was_cut_short_has_left_does_no_harm_in_another_cluster()
 }
 
 #[test]
-fn servers_that_die_together_after_any_of_their_writes_become_a_cluster_again() {
+fn servers_that_crash_together_after_any_write_form_a_cluster_again() {
     for victim in 0..3 {
         for writes in 4..30 {
             let mut world = World::new();
@@ -91,7 +91,7 @@ fn servers_that_die_together_after_any_of_their_writes_become_a_cluster_again() 
             (0..3).for_each(|n| world.start(n));
             let one = world.until(SECOND * 15, |w| w.agree(&[0, 1, 2]));
             if !one {
-                // Two may have been founded apart: then the directories of one move aside.
+                // Two clusters may have been bootstrapped, in which case one dissolves.
                 let stopped = world.machines.iter().any(|m| m.stopped.is_some());
                 assert!(stopped, "n{victim} after {writes}: {world:?}");
             }
@@ -100,7 +100,7 @@ fn servers_that_die_together_after_any_of_their_writes_become_a_cluster_again() 
 }
 
 #[test]
-fn five_started_with_staggered_clocks_and_disks_become_one_cluster() {
+fn five_nodes_with_staggered_starts_and_disks_form_one_cluster() {
     for step_ms in [0_u64, 1, 40, 130, 450, 520] {
         let mut world = World::new();
         for number in 0..5_u64 {
@@ -114,7 +114,7 @@ fn five_started_with_staggered_clocks_and_disks_become_one_cluster() {
 }
 
 #[test]
-fn with_a_member_list_and_slow_disks_one_cluster_is_founded() {
+fn seed_list_with_slow_disks_bootstraps_one_cluster() {
     let mut world = World::new();
     for number in 0..3 {
         world.add(&format!("n{number}"), Defaults::default());
@@ -135,7 +135,7 @@ fn with_a_member_list_and_slow_disks_one_cluster_is_founded() {
 }
 
 #[test]
-fn a_disk_slower_than_an_election_sees_one_through() {
+fn single_node_wins_an_election_with_a_disk_slower_than_the_timeout() {
     reaches!(OwnVoteSlow);
     let mut world = World::new();
     world.add("n0", Defaults::default());
@@ -145,7 +145,7 @@ fn a_disk_slower_than_an_election_sees_one_through() {
 }
 
 #[test]
-fn disks_slower_than_an_election_elect_a_coordinator_that_can_decide() {
+fn coordinator_is_elected_with_disks_slower_than_the_election_timeout() {
     let mut world = cluster(3, &Defaults::default());
     world.run(SECOND);
     for machine in &mut world.machines {

@@ -1,4 +1,4 @@
-//! Two releases in one cluster, while servers are replaced one after the other.
+//! Clusters with mixed releases during a rolling upgrade.
 
 use super::lifecycle::{SECOND, cluster};
 use crate::configuration::{ConfigCommand, Defaults, OperatorChange, ServerStatus};
@@ -24,7 +24,7 @@ fn servers_of_an_older_release_are_sent_only_what_they_understand() {
         })
     };
     assert!(world.until(SECOND * 10, back), "{world:?}");
-    // Out of the configuration, and not told: a newer release would get the document.
+    // Remove the partitioned server. A newer release would then be sent the relayed configuration.
     world.cut(2, 3);
     (0..2).for_each(|n| world.cut(n, 3));
     let (node, name) = (world.id(3), Some("n3".to_owned()));

@@ -1,5 +1,5 @@
-//! Restores between whole nodes: the content of all copies becomes that of a file, at one entry of the
-//! log, or nothing changes.
+//! Restores on complete nodes: either all copies take the file's content at one log entry, or
+//! nothing changes.
 
 use super::databases::{answer, done, insert, keys, log, online, sql, with_database, write};
 use super::lifecycle::SECOND;
@@ -13,7 +13,7 @@ use crate::node::SqlRequest;
 use crate::shard::{Consistency, Reply, ShardError, SqlKind, Upload};
 use crate::{Command, CommandId, Input, LogId, NodeId};
 
-/// A file with the table `t`, and rows with these keys.
+/// A database file with the table `t` and these keys.
 fn file(keys: std::ops::Range<i64>) -> Vec<u8> {
     let mut made = Memory::default();
     let mut batch = vec![sql("CREATE TABLE t (k INTEGER PRIMARY KEY, v)", &[])];
@@ -25,7 +25,7 @@ fn file(keys: std::ops::Range<i64>) -> Vec<u8> {
 
 const FILE: std::ops::Range<i64> = 500..560;
 
-/// Hands a file to a node, which is to make it the content of the database.
+/// Uploads a file to a node and starts restoring `demo` from it.
 fn begin(world: &mut World, at: usize, content: Vec<u8>) -> CommandId {
     let log = log(world, at, "demo");
     let number = 77;
@@ -35,7 +35,7 @@ fn begin(world: &mut World, at: usize, content: Vec<u8>) -> CommandId {
 }
 
 #[test]
-fn a_handed_file_is_kept_open_for_a_copy_whose_disk_is_at_work_for_a_minute() {
+fn upload_is_kept_open_for_a_copy_with_a_slow_disk() {
     let (mut world, log) = with_rows(3);
     let source = (0..3).find(|at| owner(&world, log) != Some(*at)).unwrap();
     let slow = (0..3).find(|at| *at != source && owner(&world, log) != Some(*at)).unwrap();
@@ -59,7 +59,10 @@ fn a_handed_file_is_kept_open_for_a_copy_whose_disk_is_at_work_for_a_minute() {
     for at in 0..3 {
         assert_eq!(keys(&world, at, log), FILE.collect::<Vec<_>>(), "{at}");
     }
-    assert!(world.machines[slow].files[&log].backups.len() == 1, "it was staged beside its copy");
+    assert!(
+        world.machines[slow].files[&log].backups.len() == 1,
+        "the slow copy used its staged file"
+    );
 }
 
 fn restore(world: &mut World, at: usize, content: Vec<u8>) -> Reply {
@@ -95,7 +98,7 @@ fn is_whole(world: &World, at: usize) -> bool {
     node.shard(found.shards["main"].log).is_some_and(|held| held.is_open())
 }
 
-/// All copies are open and online.
+/// Whether all copies are open and online.
 fn whole(world: &World, count: usize) -> bool {
     (0..count).all(|at| is_whole(world, at)) && online(world, 0, "demo") == count
 }
@@ -111,7 +114,7 @@ fn lsn(world: &World, at: usize, log: LogId) -> Position {
     world.machines[at].engine(log).position()
 }
 
-/// All copies hold the same at the same position.
+/// Asserts that all copies have the same hash.
 fn equal(world: &World, log: LogId) {
     let first = world.machines[0].engine(log).hash();
     for machine in &world.machines {
@@ -119,7 +122,8 @@ fn equal(world: &World, log: LogId) {
     }
 }
 
-/// What all copies hold: all of the old or all of the new, and behind it what was acknowledged.
+/// Asserts that all copies hold entirely the old or entirely the new content, followed by a new
+/// write.
 fn settled(world: &mut World, log: LogId, restored: bool) {
     let count = world.machines.len();
     let all = |w: &World| whole(w, count) && owner(w, log).is_some();
@@ -136,12 +140,12 @@ fn settled(world: &mut World, log: LogId, restored: bool) {
     }
     for machine in &world.machines {
         let files = &machine.files[&log];
-        assert_eq!(files.generations.len(), 1, "what is not live is put away");
+        assert_eq!(files.generations.len(), 1, "old generations are archived");
     }
 }
 
 #[test]
-fn a_restored_file_is_the_content_of_all_copies_and_entries_go_on_counting() {
+fn restore_replaces_all_copies_and_keeps_the_log_index_increasing() {
     for count in [1, 2, 3] {
         for at in 0..count {
             let (mut world, log) = with_rows(count);
@@ -164,7 +168,7 @@ fn a_restored_file_is_the_content_of_all_copies_and_entries_go_on_counting() {
 }
 
 #[test]
-fn writes_before_a_restore_are_gone_and_those_behind_it_stay_in_order() {
+fn restore_discards_earlier_writes_and_keeps_later_ones() {
     let (mut world, log) = with_rows(3);
     let mut key = 1000;
     let id = begin(&mut world, 1, file(FILE));
@@ -183,23 +187,28 @@ fn writes_before_a_restore_are_gone_and_those_behind_it_stay_in_order() {
         done_at.push((at, key));
         key += 1;
     }
-    let Reply::Done { at: entry, .. } = answer(&mut world, 1, id) else { panic!("not done") };
+    let Reply::Done { at: entry, .. } = answer(&mut world, 1, id) else {
+        panic!("the restore failed")
+    };
     world.run(SECOND);
     let behind = done_at.iter().filter(|(at, _)| at.index > entry.index).map(|(_, key)| *key);
     let expected: Vec<i64> = FILE.chain(behind).collect();
     assert_eq!(keys(&world, 0, log), expected);
-    assert!(done_at.iter().any(|(at, _)| at.index < entry.index), "some ran before it");
+    assert!(
+        done_at.iter().any(|(at, _)| at.index < entry.index),
+        "some writes precede the restore"
+    );
     equal(&world, log);
 }
 
 #[test]
-fn a_crash_of_any_server_at_every_step_leaves_all_of_the_old_or_all_of_the_new() {
+fn crash_at_any_step_leaves_entirely_the_old_or_the_new_content() {
     for role in 0..3 {
         let mut done_once = false;
         for steps in 0.. {
             let (mut world, log) = with_rows(3);
             let owner = owner(&world, log).unwrap();
-            // The one with the file is never the owner here.
+            // The file is uploaded to a follower.
             let at = (owner + 1) % 3;
             let victim = [owner, at, (owner + 2) % 3][role];
             let id = begin(&mut world, at, file(FILE));
@@ -223,19 +232,19 @@ fn a_crash_of_any_server_at_every_step_leaves_all_of_the_old_or_all_of_the_new()
                 && !matches!(error, ShardError::OutcomeUnknown)
                 && !matches!(error, ShardError::CommittedBelowQuorum { .. })
             {
-                assert_eq!(held.len(), 21, "refused, and done all the same: {error}");
+                assert_eq!(held.len(), 21, "the restore failed but was applied: {error}");
             }
             if restored && steps > 60 {
                 break;
             }
-            assert!(steps < 600, "it never ends");
+            assert!(steps < 600, "the restore never finishes");
         }
         assert!(done_once);
     }
 }
 
 #[test]
-fn the_owner_is_lost_when_the_entry_is_committed_and_the_others_have_the_file() {
+fn committed_restore_survives_the_loss_of_the_owner() {
     let (mut world, log) = with_rows(3);
     let owner = owner(&world, log).unwrap();
     let at = (owner + 1) % 3;
@@ -258,7 +267,7 @@ fn the_owner_is_lost_when_the_entry_is_committed_and_the_others_have_the_file() 
 }
 
 #[test]
-fn a_copy_without_the_staged_file_gets_a_whole_copy_that_is_past_it() {
+fn copy_without_the_staged_file_gets_a_snapshot() {
     let (mut world, log) = with_rows(3);
     let owner = owner(&world, log).unwrap();
     let away = (owner + 1) % 3;
@@ -273,7 +282,7 @@ fn a_copy_without_the_staged_file_gets_a_whole_copy_that_is_past_it() {
 }
 
 #[test]
-fn a_staged_file_waits_for_the_entry_over_a_restart() {
+fn staged_file_survives_a_restart() {
     let (mut world, log) = with_rows(3);
     let owner = owner(&world, log).unwrap();
     let late = (owner + 1) % 3;
@@ -285,12 +294,15 @@ fn a_staged_file_waits_for_the_entry_over_a_restart() {
     world.start(late);
     settled(&mut world, log, true);
     let copies = |event: &crate::Event| matches!(event, crate::Event::CopyBegan { .. });
-    assert!(!world.machines[late].events.iter().any(copies), "it had what it needed");
+    assert!(
+        !world.machines[late].events.iter().any(copies),
+        "the staged file makes a snapshot unnecessary"
+    );
     assert!(world.machines[late].files[&log].staged.is_empty());
 }
 
 #[test]
-fn a_restore_is_not_done_before_the_voters_of_its_entry_hold_it_though_others_vote_by_then() {
+fn restore_needs_the_write_quorum_of_its_own_entry() {
     let (mut world, log) = with_rows(3);
     let all = |names: &[&str]| Settings { write_quorum: QuorumRule::All, ..places(names) };
     configure(&mut world, 0, all(&["n0", "n1", "n2"]));
@@ -299,7 +311,7 @@ fn a_restore_is_not_done_before_the_voters_of_its_entry_hold_it_though_others_vo
     let late = (owner + 1) % 3;
     let id = begin(&mut world, owner, file(FILE));
     assert!(world.until(SECOND * 5, |w| !w.machines[late].files[&log].staged.is_empty()));
-    // It has the file, and is slow to put it in its place.
+    // This copy has staged the file but is slow to install it.
     world.machines[late].filing = SECOND * 600;
     let put = |w: &World| w.node(owner).is_restoring(log).flatten().is_some();
     assert!(world.until(SECOND * 5, put), "{world:?}");
@@ -316,7 +328,7 @@ fn a_restore_is_not_done_before_the_voters_of_its_entry_hold_it_though_others_vo
 }
 
 #[test]
-fn a_second_restore_at_the_same_time_is_refused_by_name() {
+fn concurrent_restore_is_rejected() {
     let (mut world, log) = with_rows(3);
     let first = begin(&mut world, 0, file(FILE));
     world.run(STEP * 3);
@@ -324,14 +336,14 @@ fn a_second_restore_at_the_same_time_is_refused_by_name() {
     assert_eq!(second, Reply::Failed(ShardError::Restoring));
     assert!(done(&answer(&mut world, 0, first)));
     settled(&mut world, log, true);
-    // When the first is done, another may follow.
+    // A new restore is allowed after the first has finished.
     let third = restore(&mut world, 1, file(FILE));
     assert!(done(&third), "{third:?}");
     settled(&mut world, log, true);
 }
 
 #[test]
-fn a_database_that_is_dropped_while_it_is_restored_leaves_the_node_at_rest() {
+fn dropping_the_database_during_a_restore_leaves_no_busy_timer() {
     let (mut world, log) = with_rows(1);
     world.machines[0].filing = SECOND;
     let id = begin(&mut world, 0, file(FILE));
@@ -345,16 +357,16 @@ fn a_database_that_is_dropped_while_it_is_restored_leaves_the_node_at_rest() {
         world.run(STEP * 7);
         world.node(0).next_timeout().is_some_and(|at| at > world.now + STEP * 5)
     });
-    assert!(rests, "it wakes every millisecond");
+    assert!(rests, "the node wakes every millisecond");
 }
 
 #[test]
-fn a_file_that_is_no_database_is_refused_and_nothing_changes() {
+fn invalid_file_is_rejected_and_changes_nothing() {
     let (mut world, log) = with_rows(3);
     let before = lsn(&world, 0, log);
     let reply = restore(&mut world, 1, vec![255; 300]);
     let Reply::Failed(ShardError::NotStaged(why)) = &reply else { panic!("{reply:?}") };
-    assert!(why.contains("it is no database"), "{why}");
+    assert!(why.contains("the file is not a database"), "{why}");
     world.run(SECOND);
     assert_eq!(lsn(&world, 0, log), before);
     for machine in &world.machines {
@@ -364,7 +376,7 @@ fn a_file_that_is_no_database_is_refused_and_nothing_changes() {
 }
 
 #[test]
-fn a_full_disk_on_one_server_does_not_hinder_and_on_most_of_them_nothing_changes() {
+fn restore_tolerates_a_full_disk_only_on_a_minority() {
     for full in [1, 2] {
         let (mut world, log) = with_rows(3);
         let owner = owner(&world, log).unwrap();
@@ -389,7 +401,7 @@ fn a_full_disk_on_one_server_does_not_hinder_and_on_most_of_them_nothing_changes
 }
 
 #[test]
-fn without_a_quorum_nothing_is_staged() {
+fn restore_without_a_quorum_leaves_no_staged_file() {
     let (mut world, log) = with_rows(3);
     let owner = owner(&world, log).unwrap();
     let id = begin(&mut world, owner, file(FILE));
@@ -403,12 +415,12 @@ fn without_a_quorum_nothing_is_staged() {
     }
     settled(&mut world, log, false);
     assert_eq!(keys(&world, 0, log).len(), 21);
-    // The leader of another term has made sure that no entry can name it.
+    // A later term guarantees that no entry refers to the staged file.
     assert!(world.machines.iter().all(|m| m.files[&log].staged.is_empty()), "{world:?}");
 }
 
 #[test]
-fn a_token_from_before_a_restore_finds_the_new_content() {
+fn token_from_before_a_restore_is_still_valid() {
     let (mut world, _) = with_rows(3);
     let Reply::Done { at, .. } = write(&mut world, 0, insert(300)) else { panic!() };
     assert!(done(&restore(&mut world, 2, file(FILE))));

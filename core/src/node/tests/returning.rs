@@ -1,4 +1,4 @@
-//! Coming back: with the same data, alone, elsewhere, under another name, too late.
+//! Restarts and rejoins: alone, at a new address, under a new name, or after a removal.
 
 use super::lifecycle::{SECOND, cluster, coordinator, dynamic, status_of};
 use super::world::World;
@@ -26,7 +26,7 @@ fn the_only_server_of_a_cluster_is_a_member_again_after_a_restart() {
 }
 
 #[test]
-fn a_tie_breaker_that_returns_alone_decides() {
+fn tie_breaker_that_restarts_alone_has_a_quorum() {
     let mut world = cluster(2, &dynamic());
     world.kill(1);
     world.kill(0);
@@ -48,7 +48,7 @@ fn a_dynamic_pair_that_died_restarts_in_either_order() {
 }
 
 #[test]
-fn a_dynamic_server_that_left_in_good_order_is_let_in_again_with_its_data() {
+fn dynamic_server_rejoins_with_its_data_after_a_graceful_stop() {
     for count in [2, 3] {
         let mut world = cluster(count, &dynamic());
         let last = count - 1;
@@ -62,7 +62,7 @@ fn a_dynamic_server_that_left_in_good_order_is_let_in_again_with_its_data() {
 }
 
 #[test]
-fn a_returning_server_is_not_let_in_twice() {
+fn returning_server_does_not_join_twice() {
     let mut world = cluster(3, &Defaults::default());
     world.kill(2);
     assert!(world.until(SECOND * 10, |w| status_of(w, 0, 2) == Some(ServerStatus::Away)));
@@ -71,12 +71,12 @@ fn a_returning_server_is_not_let_in_twice() {
     world.run(SECOND * 5);
     let document = world.node(0).configuration().unwrap();
     assert_eq!(document.servers.len(), 3);
-    // Founded, two joined, one away, one back: nothing else has happened.
+    // The bootstrap, two joins, one away and one online.
     assert_eq!(document.version.0, 5);
 }
 
 #[test]
-fn a_server_that_returns_elsewhere_is_recorded_there() {
+fn server_restarted_at_a_new_address_is_recorded_there() {
     let mut world = cluster(3, &Defaults::default());
     world.kill(2);
     world.machines[2].config.addresses.node.set_port(9_999);
@@ -93,7 +93,7 @@ fn a_server_that_returns_under_a_new_name_is_renamed_and_keeps_that_name() {
     world.machines[2].config.name = Some("other".to_owned());
     world.start(2);
     assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2]) && name(w) == "other"));
-    // Started without a name it goes by the one that it had.
+    // Restarted without a name, it keeps the previous one.
     world.kill(2);
     world.machines[2].config.name = None;
     world.start(2);
@@ -114,7 +114,7 @@ fn a_new_name_that_is_taken_changes_nothing() {
 }
 
 #[test]
-fn a_full_stop_of_a_dynamic_cluster_at_once_and_a_start_ends_with_one_cluster() {
+fn dynamic_cluster_recovers_from_a_simultaneous_crash_in_any_order() {
     for order in [[0, 1, 2], [2, 1, 0], [1, 2, 0]] {
         let mut world = cluster(3, &dynamic());
         (0..3).for_each(|n| world.kill(n));
@@ -127,11 +127,11 @@ fn a_full_stop_of_a_dynamic_cluster_at_once_and_a_start_ends_with_one_cluster() 
 }
 
 #[test]
-fn a_lagging_peer_does_not_send_away_a_server_that_was_let_in_again() {
+fn lagging_peer_does_not_evict_a_server_that_rejoined() {
     let mut world = cluster(4, &Defaults::default());
     let leader = coordinator(&world, 0);
     assert_eq!(leader, 0);
-    // n1 sees the removal of n3 and not that n3 is let in again.
+    // n1 sees the removal of n3, but not its rejoin.
     let id = world.command(0, Command::RemoveServer { server: "n3".to_owned() });
     assert!(world.until(SECOND * 3, |w| done(w, 0, id) && w.agree(&[0, 1, 2])));
     assert!(world.until(SECOND * 3, |w| w.machines[3].stopped == Some(StopReason::Removed)));
@@ -143,7 +143,7 @@ fn a_lagging_peer_does_not_send_away_a_server_that_was_let_in_again() {
     world.kill(3);
     world.cut.remove(&(1, 3));
     world.start(3);
-    // Its commit index was not written for its own sake, so it does not know its own document yet.
+    // Its commit index is persisted lazily, so it has not applied its own rejoin yet.
     world.run(SECOND * 3);
     assert_eq!(world.machines[3].stopped, None);
     world.heal();
@@ -151,15 +151,16 @@ fn a_lagging_peer_does_not_send_away_a_server_that_was_let_in_again() {
 }
 
 #[test]
-fn an_address_that_another_server_has_taken_over_is_not_dialled_for_ever() {
+fn address_taken_over_by_another_server_is_not_redialled() {
     let mut world = cluster(3, &Defaults::default());
     world.kill(2);
-    // The disk is wiped and the name is new: the old server stays, away, at the same address.
+    // The disk is wiped and the name is new, so the old server stays listed as away at the same
+    // address.
     let taken = world.machines[2].config.addresses;
     world.add("fresh", Defaults::default());
     world.machines[2].config.addresses.node.set_port(1);
     world.machines[3].config.addresses = taken;
-    // Of two servers at one address the last in the document was dialled: the dead one.
+    // Use a small id, so that the dead server is the last one listed for this address.
     world.machines[3].disk = crate::Recovered::fresh(crate::NodeId(5));
     world.start(3);
     assert!(world.until(SECOND * 10, |w| status_of(w, 0, 2) == Some(ServerStatus::Away)
@@ -171,7 +172,7 @@ fn an_address_that_another_server_has_taken_over_is_not_dialled_for_ever() {
 }
 
 #[test]
-fn an_old_disk_is_found_out_by_the_clusters_memory_however_often_it_was_started_since() {
+fn restored_directory_is_detected_however_often_it_was_restarted() {
     let mut world = cluster(3, &Defaults::default());
     let old = world.machines[2].disk.clone();
     let start = |w: &World| w.node(0).configuration().unwrap().servers[&w.id(2)].start;
@@ -183,7 +184,7 @@ fn an_old_disk_is_found_out_by_the_clusters_memory_however_often_it_was_started_
     world.kill(2);
     world.machines[2].disk = old;
     [0, 1].into_iter().for_each(|n| world.cut(n, 2));
-    // Alone it starts twice, and meets one who has never heard of it.
+    // It restarts twice in isolation, and then meets a node that has never seen it.
     for _ in 0..2 {
         world.start(2);
         world.run(SECOND);
@@ -202,11 +203,12 @@ fn an_old_disk_is_found_out_by_the_clusters_memory_however_often_it_was_started_
 }
 
 #[test]
-fn a_coordinator_whose_name_was_taken_over_lets_itself_in_again() {
+fn replaced_server_elected_coordinator_readmits_itself() {
     let mut world = cluster(3, &Defaults::default());
     world.kill(2);
     assert!(world.until(SECOND * 10, |w| status_of(w, 0, 2) == Some(ServerStatus::Away)));
-    // Its successor dies before it has a vote, and is not missed yet when the old one is back.
+    // The successor dies before it votes, and is still recorded as online when the old server
+    // returns.
     let successor = world.add("n2", Defaults::default());
     world.start(successor);
     assert!(world.until(SECOND * 3, |w| status_of(w, 0, successor).is_some()));
@@ -230,13 +232,13 @@ fn a_coordinator_whose_name_was_taken_over_lets_itself_in_again() {
 }
 
 #[test]
-fn a_leave_that_is_decided_only_by_the_one_that_left_when_it_is_back_is_void() {
+fn server_that_commits_its_own_old_leave_after_a_restart_rejoins() {
     use crate::configuration::{ConfigCommand, RemoveReason};
     use crate::raft::{Entry, Payload};
 
     let mut world = cluster(2, &dynamic());
     [0, 1].into_iter().for_each(|n| world.kill(n));
-    // The last entry that it received, and that nobody has committed: its own leave.
+    // Its last entry is its own leave, which is not committed.
     let leave = ConfigCommand::Remove { node: world.id(0), reason: RemoveReason::Left };
     let data = super::super::document::encode_command(&leave);
     let log = world.machines[0].disk.logs.get_mut(&crate::LogId::CONFIGURATION).unwrap();

@@ -1,3 +1,5 @@
+//! Two processes with the same node id, running on clones of one data directory.
+
 use std::time::Duration;
 
 use super::bringing::{fill, insert};
@@ -9,7 +11,7 @@ use crate::configuration::{DatabaseRules, Defaults};
 use crate::marks::reaches;
 use crate::{Command, Recovered, State, StopReason};
 
-/// Another machine with such a directory.
+/// Starts another machine on `directory`.
 fn twin(world: &mut World, directory: Recovered) -> usize {
     let twin = world.add("twin", Defaults::default());
     world.machines[twin].disk = directory;
@@ -29,7 +31,7 @@ fn is_stale(world: &World, number: usize) -> bool {
 }
 
 #[test]
-fn an_old_directory_gives_way_to_its_successor_where_nobody_else_is_left_to_tell() {
+fn stale_clone_stops_even_without_a_third_node() {
     reaches!(StaleDirectory);
     let mut world = cluster(3, &dynamic());
     let old = world.machines[2].disk.clone();
@@ -46,7 +48,7 @@ fn an_old_directory_gives_way_to_its_successor_where_nobody_else_is_left_to_tell
 }
 
 #[test]
-fn a_directory_does_not_give_way_to_one_whose_log_ends_before_its_own() {
+fn node_does_not_yield_to_a_clone_with_a_shorter_log() {
     let mut world = cluster(1, &dynamic());
     let alone = world.machines[0].disk.clone();
     for number in 1..3 {
@@ -56,7 +58,7 @@ fn a_directory_does_not_give_way_to_one_whose_log_ends_before_its_own() {
     }
     assert!(world.until(SECOND * 5, |w| w.agree(&[0, 1, 2])));
     (0..3).for_each(|number| world.kill(number));
-    // Of a time when it decided alone, as it does again.
+    // The clone dates from when the server was the only voter, so it elects itself.
     let twin = twin(&mut world, alone);
     assert!(world.until(SECOND * 5, |w| w.agree(&[twin])));
     world.start(0);
@@ -69,7 +71,7 @@ fn a_directory_does_not_give_way_to_one_whose_log_ends_before_its_own() {
 }
 
 #[test]
-fn of_two_directories_that_nobody_can_tell_apart_neither_gives_way_until_somebody_can() {
+fn neither_clone_stops_until_one_is_an_active_member() {
     let mut world = cluster(3, &Defaults::default());
     let old = world.machines[2].disk.clone();
     restarted(&mut world, 2);
@@ -83,15 +85,18 @@ fn of_two_directories_that_nobody_can_tell_apart_neither_gives_way_until_somebod
     );
     (0..2).for_each(|other| world.cut(other, twin));
     world.start(0);
-    assert!(world.until(SECOND * 20, |w| is_stale(w, twin)), "by what the other has learned");
+    assert!(
+        world.until(SECOND * 20, |w| is_stale(w, twin)),
+        "the active member proves the clone stale"
+    );
     assert!(world.until(SECOND * 10, |w| w.agree(&[0, 2])));
 }
 
-/// While it starts it takes no part, and the copy does. Its log of the configuration hardly grows, and
-/// says nothing of what its shards have acknowledged.
+/// The clone is active while the original is starting. The configuration log barely grows, so it
+/// says nothing about the writes that the original's shards have acknowledged.
 #[test]
-fn a_server_that_decides_alone_does_not_give_way_to_a_copy_of_its_directory() {
-    // The second server of two is gone for good, and the first one breaks the tie.
+fn server_that_is_a_quorum_alone_never_yields_to_its_clone() {
+    // With two servers, the second is down for good and the first is the tie-breaker.
     for servers in [1, 2] {
         for ms in (0..1_000).step_by(50) {
             let mut world = cluster(servers, &Defaults::default());
@@ -111,11 +116,11 @@ fn a_server_that_decides_alone_does_not_give_way_to_a_copy_of_its_directory() {
 }
 
 #[test]
-fn a_cluster_with_databases_does_not_follow_an_old_copy_of_a_directory_into_another() {
+fn cluster_with_databases_does_not_follow_an_old_clone_that_dissolved() {
     let (mut world, _) = apart(&[1, 2]);
     let others = [1, 2];
     fill(&mut world, 1, "other", DatabaseRules::default(), 0..2);
-    // Of a time when its server was alone and had nothing.
+    // The clone dates from when this server was alone and had no database.
     let old = world.machines[0].disk.clone();
     let cluster = [0, 3, 4];
     for number in &cluster[1..] {
@@ -142,6 +147,9 @@ fn a_cluster_with_databases_does_not_follow_an_old_copy_of_a_directory_into_anot
     }
     for number in [1, 2, 3, 4] {
         let clashes = world.node(number).status(world.now).clashes;
-        assert!(clashes.len() == 1 && clashes[0].1.contains("on record"), "n{number}: {clashes:?}");
+        assert!(
+            clashes.len() == 1 && clashes[0].1.contains("recorded the other as dissolved"),
+            "n{number}: {clashes:?}"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! A small, kind world for tests of the lifecycle: messages arrive after a millisecond, disks take
-//! one more, and nothing fails unless the test says so. The simulator is the unkind one.
+//! A minimal deterministic environment for node tests. Packets and disk writes each take one
+//! millisecond, and nothing fails unless a test injects it. The simulator covers random faults.
 
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::net::SocketAddr;
@@ -18,10 +18,10 @@ use crate::{
     NodeId, Output, Recovered, Reply, State, StopReason, StorageOp, Time,
 };
 
-/// Directories of nodes whose clusters have dissolved, by what they were.
+/// Data directories archived after a dissolution, by former node id.
 pub(crate) type Aside = BTreeMap<NodeId, (Recovered, BTreeMap<LogId, MemoryFiles>)>;
 
-/// One machine: its disk outlives its process.
+/// A machine, whose disk survives restarts of its process.
 pub(crate) struct Machine {
     pub node: Option<Node>,
     pub config: NodeConfig,
@@ -30,38 +30,38 @@ pub(crate) struct Machine {
     pub stopped: Option<StopReason>,
     pub replies: BTreeMap<CommandId, Reply>,
     pub answers: BTreeMap<CommandId, SqlReply>,
-    /// The copies on its disk.
+    /// The database files on disk.
     pub files: BTreeMap<LogId, MemoryFiles>,
-    /// What it held as other nodes, whose clusters have dissolved.
+    /// The directories archived after earlier dissolutions.
     pub aside: Aside,
-    /// Which generation of each is open.
+    /// The open generation of each shard.
     open: BTreeMap<LogId, Generation>,
-    /// Epochs in which an engine has failed.
+    /// The epoch in which each shard's engine failed.
     failed: BTreeMap<LogId, u64>,
     pub password: &'static str,
     /// How long a write takes to become durable.
     pub sync: Duration,
-    /// How long a call of an engine takes.
+    /// How long an engine call takes.
     pub engine: Duration,
-    /// There is no room for databases: they open, and nothing can be written.
+    /// Simulates a full disk: databases open, but every write fails.
     pub full: bool,
-    /// Copies whose file gives an I/O error whenever it is opened.
+    /// Copies that fail to open with an I/O error.
     pub unopenable: BTreeSet<(LogId, Generation)>,
-    /// Copies that are damaged where only reads look.
+    /// Copies whose corruption only reads detect.
     pub rotten: BTreeSet<(LogId, Generation)>,
     /// A log entry that this machine's engines cannot apply.
     pub poisoned: Option<crate::Index>,
-    /// How long a call to the files of a copy takes.
+    /// How long a file operation takes.
     pub filing: Duration,
-    /// How long after a snapshot of a copy has its position it is ready.
+    /// How long a snapshot export takes after its position is fixed.
     pub copied_aside: Duration,
-    /// The process dies as soon as it has handed out so many operations, and just these survive.
+    /// Crash once this many storage operations were issued. Exactly those survive.
     pub crash_after: Option<usize>,
-    /// Operations handed out over all starts.
+    /// The number of storage operations issued, across restarts.
     pub written: usize,
-    /// When the last batch handed out is durable.
+    /// When the last issued batch becomes durable.
     durable_at: Time,
-    /// Dials under way.
+    /// The number of dials in flight.
     dialing: usize,
     /// Batches that are not durable yet.
     unsynced: VecDeque<(crate::PersistId, Vec<StorageOp>)>,
@@ -73,7 +73,7 @@ struct Due {
     at: Time,
     order: u64,
     to: usize,
-    /// The process it was meant for: a restart makes it void.
+    /// The incarnation that the event is for. It is dropped after a restart.
     start: u8,
     what: What,
 }
@@ -119,20 +119,20 @@ pub(crate) struct World {
     next_command: u64,
     /// Pairs that cannot reach each other.
     pub cut: BTreeSet<(usize, usize)>,
-    /// From the first to the second nothing comes through, the other way it does.
+    /// One-way partitions: packets from the first machine to the second are dropped.
     pub deaf: BTreeSet<(usize, usize)>,
-    /// Addresses that lead to a machine, whatever that says of itself.
+    /// Addresses that lead to a machine regardless of what it advertises.
     pub leads: BTreeMap<SocketAddr, usize>,
-    /// How long it takes a dial to come to nothing where nobody is.
+    /// How long a dial to an unused address takes to fail.
     pub unanswered: Duration,
-    /// How often anybody has dialled.
+    /// The total number of dials.
     pub dials: usize,
-    /// Packets sent.
+    /// The total number of packets sent.
     pub packets: usize,
 }
 
 pub(crate) const STEP: Duration = Duration::from_millis(1);
-/// How many dials a machine has under way at once, as with real sockets; more fail at once.
+/// The limit on concurrent dials per machine, as with real sockets. Further dials fail immediately.
 const DIALS_MAX: usize = 512;
 
 impl Machine {
@@ -152,15 +152,15 @@ impl Machine {
         }
         let engine = match call.what {
             CallKind::Open { generation, .. } if self.unopenable.contains(&(log, generation)) => {
-                Err(Fault::Io("as told".to_owned()))
+                Err(Fault::Io("injected fault".to_owned()))
             }
             CallKind::Open { generation, create } => files.open(generation, create),
-            _ => Ok(files.generations.get_mut(&live).expect("it is open")),
+            _ => Ok(files.generations.get_mut(&live).expect("the engine is open")),
         };
         let writes =
             matches!(call.what, CallKind::Execute(..) | CallKind::Commit(..) | CallKind::Apply(..));
         let answer = engine.and_then(|engine| match &call.what {
-            _ if writes && self.full => Err(Fault::Full("as told".to_owned())),
+            _ if writes && self.full => Err(Fault::Full("injected fault".to_owned())),
             CallKind::Open { .. } => Ok(Answer::Opened(engine.position(), engine.notes()?)),
             CallKind::Execute(batch, limits) => engine.execute(batch, limits).map(Answer::Executed),
             CallKind::Commit(at, notes) => engine.commit(*at, notes).map(|()| Answer::Committed),
@@ -200,14 +200,14 @@ impl Machine {
 }
 
 impl Machine {
-    /// From the next start on its logs soon begin late, so that a leader has only a whole copy to offer.
+    /// From the next start, compacts logs immediately, so that a lagging follower needs a snapshot.
     pub(crate) fn keep_little_log(&mut self) {
         let limits = self.config.shards.as_mut().unwrap();
         (limits.retain_bytes, limits.retain_bytes_max, limits.sync_after) = (0, 0, 1);
         limits.retain_age = Duration::ZERO;
     }
 
-    /// The machine is another node from here on; what it held stays aside, as a power failure leaves it.
+    /// Archives the data directory, as a power failure would leave it, and replaces it with `disk`.
     pub(crate) fn move_aside(&mut self, disk: Recovered) {
         let was = std::mem::replace(&mut self.disk, disk);
         let mut files = std::mem::take(&mut self.files);
@@ -225,7 +225,7 @@ impl Machine {
         at: (Position, &[Note]),
         to: Generation,
     ) -> Result<(), Fault> {
-        let missing = || Fault::Missing("it is not there".to_owned());
+        let missing = || Fault::Missing("the archived file does not exist".to_owned());
         let (disk, files) = self.aside.get(&origin.node).ok_or_else(missing)?;
         let live = disk.logs.get(&origin.log).and_then(|held| held.copy).ok_or_else(missing)?;
         let held = files.get(&origin.log).and_then(|files| files.generations.get(&live));
@@ -236,7 +236,7 @@ impl Machine {
 
     /// The live copy of a shard.
     pub(crate) fn engine(&self, log: LogId) -> &Memory {
-        let live = self.disk.logs[&log].copy.expect("a copy was named");
+        let live = self.disk.logs[&log].copy.expect("a live generation is recorded");
         &self.files[&log].generations[&live]
     }
 }
@@ -260,7 +260,7 @@ impl World {
         }
     }
 
-    /// Another world in which the same machines are switched off.
+    /// A new world with the same machines and log storage, all stopped.
     pub(crate) fn clone_disks(other: &Self) -> Self {
         let mut world = Self::new();
         for machine in &other.machines {
@@ -272,7 +272,8 @@ impl World {
         world
     }
 
-    /// Adds a machine with a fresh disk; ids rise with the number, so that the first founds.
+    /// Adds a machine with an empty disk. Ids increase with the index, so the first machine
+    /// bootstraps.
     pub(crate) fn add(&mut self, name: &str, defaults: Defaults) -> usize {
         let number = self.machines.len();
         let port = 2434 + u16::try_from(number).unwrap();
@@ -326,12 +327,12 @@ impl World {
         self.drain(number);
     }
 
-    /// The process ends at once; the peers' systems say so. What it had written survives.
+    /// Kills the process and closes its links. All issued writes survive.
     pub(crate) fn kill(&mut self, number: usize) {
         self.crash(number, usize::MAX);
     }
 
-    /// The process ends at once; of its operations that were not durable the first `keep` survive.
+    /// Kills the process. Only the first `keep` of its unsynced operations survive.
     pub(crate) fn crash(&mut self, number: usize, keep: usize) {
         let machine = &mut self.machines[number];
         let unsynced = std::mem::take(&mut machine.unsynced);
@@ -359,7 +360,7 @@ impl World {
         self.cut.insert((a.min(b), a.max(b)));
     }
 
-    /// The system of `at` gives up its links to `other`, which does not learn of it.
+    /// Closes the links from `at` to `other` without notifying `other`.
     pub(crate) fn forget_link(&mut self, at: usize, other: usize) {
         let between = |pair: &(usize, usize)| *pair == (at, other) || *pair == (other, at);
         let gone: Vec<LinkId> =
@@ -370,7 +371,7 @@ impl World {
         }
     }
 
-    /// Nothing that `from` sends reaches `to` any more.
+    /// Drops all packets from `from` to `to`.
     pub(crate) fn deafen(&mut self, from: usize, to: usize) {
         self.deaf.insert((from, to));
     }
@@ -387,7 +388,7 @@ impl World {
         id
     }
 
-    /// A link between these two, and who is on its other end as `one` sees it.
+    /// A link between the two machines, and the machine at its far end from `one`.
     pub(crate) fn link_between(&self, one: usize, other: usize) -> Option<(LinkId, usize)> {
         let joins = |pair: &(usize, usize)| *pair == (one, other) || *pair == (other, one);
         self.links.iter().find(|(_, pair)| joins(pair)).map(|(link, _)| (*link, other))
@@ -398,7 +399,7 @@ impl World {
         CommandId(self.next_command - 1)
     }
 
-    /// Asks a node to run a transaction in the shard `main` of a database.
+    /// Submits a SQL request for the `main` shard of a database.
     pub(crate) fn sql(
         &mut self,
         number: usize,
@@ -414,15 +415,15 @@ impl World {
         id
     }
 
-    /// The copy of a node turns out to differ from the others.
+    /// Marks a machine's copy as diverged from the others.
     pub(crate) fn distrust(&mut self, number: usize, log: LogId) {
-        let node = self.machines[number].node.as_mut().expect("the process runs");
+        let node = self.machines[number].node.as_mut().expect("the node is running");
         node.distrust_copy(log);
         self.input(number, Input::Timer);
     }
 
     pub(crate) fn node(&self, number: usize) -> &Node {
-        self.machines[number].node.as_ref().expect("the process runs")
+        self.machines[number].node.as_ref().expect("the node is running")
     }
 
     pub(crate) fn id(&self, number: usize) -> NodeId {
@@ -458,7 +459,7 @@ impl World {
         let node = self.machines[due.to].node.as_ref();
         if due.what == What::Wake && node.and_then(Node::next_timeout).is_none_or(|t| t > self.now)
         {
-            return; // Something happened since; another wake is due.
+            return; // The timer was rescheduled.
         }
         let answers_dial = matches!(due.what, What::Failed(..) | What::Up(_, _, Some(_)));
         self.machines[due.to].dialing -= usize::from(answers_dial);
@@ -623,7 +624,7 @@ impl World {
             }
             Output::SqlReply { id, reply, of: _ } => {
                 let before = self.machines[number].answers.insert(id, reply);
-                assert_eq!(before, None, "{id:?} is answered twice");
+                assert_eq!(before, None, "{id:?} got two replies");
             }
             Output::Engine { log, call } => {
                 let at = self.now + self.machines[number].engine;
@@ -646,7 +647,7 @@ impl World {
         }
     }
 
-    /// Where a machine is, as others see it.
+    /// The address at which other machines see this one.
     fn place(&self, number: usize) -> SocketAddr {
         let leads = self.leads.iter().find(|(_, to)| **to == number);
         leads.map_or(self.machines[number].config.addresses.node, |(addr, _)| *addr)
@@ -687,8 +688,8 @@ impl World {
         self.later(other, What::Up(link, self.id(number), None));
     }
 
-    /// Whether the machines in `numbers` are members of one cluster, see it alike, and it has just
-    /// these servers, all there and with the vote they should have.
+    /// Whether all machines in `numbers` are members with the same configuration and a leader, and
+    /// the voters are exactly the masters.
     pub(crate) fn agree(&self, numbers: &[usize]) -> bool {
         let Some(first) = numbers.first() else { return true };
         let Some(document) = self.machines[*first].node.as_ref().and_then(|n| n.configuration())

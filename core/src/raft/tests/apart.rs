@@ -1,11 +1,11 @@
-//! Logs whose state is kept apart from them: nothing is acknowledged before it is there.
+//! Tests of logs with external snapshot data. A follower acknowledges nothing that its copy lacks.
 
 use super::super::*;
 use super::net::{A, B, C, Net};
 use crate::ids::Generation;
 use crate::marks::reaches;
 
-/// A network led by `A` in which `C` lacks what `A`'s log does not hold any more.
+/// A network led by `A` in which the given node needs entries that `A` has compacted.
 fn behind(apart: NodeId) -> Net {
     let mut net = Net::led(&[A, B, C], &[]);
     net.crash(apart, 0);
@@ -24,14 +24,14 @@ fn behind(apart: NodeId) -> Net {
 }
 
 #[test]
-fn a_snapshot_without_content_is_not_taken_for_the_content() {
+fn snapshot_without_data_is_not_acknowledged() {
     let mut net = behind(C);
     let base = net.at(A).snapshot().clone();
     let held = net.at(C).last_index();
     assert!(held < base.index);
     assert_eq!(net.at(C).wanted(), Some(base.index));
     assert_eq!(net.at(A).matched(C), Some(held), "nothing more was acknowledged");
-    // B is gone: A cannot commit with what C says it lacks.
+    // With B isolated, A cannot commit, because C acknowledges nothing.
     net.isolate(B);
     let index = net.propose(A, "four").unwrap();
     net.run(5000);
@@ -40,13 +40,13 @@ fn a_snapshot_without_content_is_not_taken_for_the_content() {
 }
 
 #[test]
-fn with_a_copy_it_goes_on_behind_it_and_says_so_only_when_the_record_is_durable() {
+fn installed_copy_is_acknowledged_only_once_durable() {
     reaches!(DeltaRefused);
     let mut net = behind(C);
     let base = net.at(A).snapshot().clone();
     net.lose_everything();
     net.with(C, |raft, _| raft.install_copy(Generation(2), base.clone()));
-    assert!(net.wire(C, A).is_empty(), "not before it is durable");
+    assert!(net.wire(C, A).is_empty(), "no acknowledgement before the record is durable");
     assert_eq!(net.at(C).wanted(), None);
     net.run(3000);
     assert_eq!(net.at(C).commit(), net.at(A).commit());
@@ -58,7 +58,7 @@ fn with_a_copy_it_goes_on_behind_it_and_says_so_only_when_the_record_is_durable(
 }
 
 #[test]
-fn whatever_survives_of_the_record_the_log_never_begins_behind_its_copy() {
+fn crash_during_install_never_leaves_the_log_ahead_of_the_copy() {
     for survive in 0..=2 {
         let mut net = behind(C);
         let base = net.at(A).snapshot().clone();
@@ -71,7 +71,7 @@ fn whatever_survives_of_the_record_the_log_never_begins_behind_its_copy() {
 }
 
 #[test]
-fn a_copy_in_the_middle_of_the_log_leaves_what_was_acknowledged_behind_it() {
+fn copy_within_the_log_keeps_later_entries() {
     let mut net = Net::led(&[A, B, C], &[]);
     net.content = Content::Apart;
     net.crash(C, 0);
@@ -94,7 +94,7 @@ fn a_copy_in_the_middle_of_the_log_leaves_what_was_acknowledged_behind_it() {
 }
 
 #[test]
-fn a_copy_from_a_later_term_brings_the_term_with_it() {
+fn copy_from_a_later_term_advances_the_term() {
     let mut net = behind(C);
     net.isolate(C);
     net.with(A, |raft, now| raft.adopt(now, Term(9)));
@@ -108,12 +108,12 @@ fn a_copy_from_a_later_term_brings_the_term_with_it() {
     assert_eq!((net.at(C).term(), net.at(C).vote()), (base.term, None));
     while net.persist(C) {}
     assert_eq!(net.host(C).disk().hard_state.term, base.term);
-    // It campaigns in terms behind that of its last entry only.
+    // The node's term is never below that of its last entry.
     net.timeout(C);
     assert!(net.at(C).last_index() == base.index && net.at(C).term() >= base.term);
 }
 
-/// A network led by `A` in which the content of every log is apart.
+/// A network led by `A` in which every node uses external snapshot data.
 fn all_apart() -> Net {
     let mut net = Net::of(&[A, B, C]);
     net.content = Content::Apart;
@@ -126,7 +126,7 @@ fn all_apart() -> Net {
     net
 }
 
-/// The commit indices on the wire from the leader to `node`, each with how many entries come with it.
+/// The entry count and commit index of each append in flight from the leader to `node`.
 fn told(net: &Net, node: NodeId) -> Vec<(usize, Index)> {
     let told = |body: &Body| match body {
         Body::Append { entries, commit, .. } => Some((entries.len(), *commit)),
@@ -136,12 +136,12 @@ fn told(net: &Net, node: NodeId) -> Vec<(usize, Index)> {
 }
 
 #[test]
-fn the_next_entry_takes_a_commit_index_along() {
+fn next_entry_carries_the_commit_index() {
     let mut net = all_apart();
     let first = net.propose(A, "one").unwrap();
     net.settle();
     assert_eq!(net.at(A).commit(), first);
-    assert!(net.at(B).commit() < first, "no message of its own");
+    assert!(net.at(B).commit() < first, "the commit index gets no message of its own");
     net.propose(A, "two").unwrap();
     assert_eq!(told(&net, B), [(1, first)]);
     net.settle();
@@ -149,7 +149,7 @@ fn the_next_entry_takes_a_commit_index_along() {
 }
 
 #[test]
-fn a_commit_index_that_no_entry_takes_along_is_told_soon_and_once() {
+fn commit_index_is_sent_once_after_a_delay_when_idle() {
     let mut net = all_apart();
     let index = net.propose(A, "one").unwrap();
     net.settle();

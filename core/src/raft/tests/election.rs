@@ -1,4 +1,4 @@
-//! Votes: the traps others fell into.
+//! Election tests, including known pitfalls of Raft implementations.
 
 use super::super::*;
 use super::net::*;
@@ -10,19 +10,23 @@ fn vote(term: u64, last: u64, transfer: bool) -> Message {
 }
 
 #[test]
-fn a_pre_vote_changes_neither_term_nor_vote_and_writes_nothing() {
+fn pre_vote_changes_no_state() {
     let mut net = Net::of(&[A, B, C]);
     net.pass(1000);
     let waits_until = net.at(B).next_timeout();
     net.timeout(A);
     net.deliver(A, B);
     assert!(matches!(net.wire(B, A)[..], [Body::PreVoteReply { granted: true, .. }]));
-    assert_eq!(net.at(B).next_timeout(), waits_until, "who only asks does not keep others waiting");
+    assert_eq!(
+        net.at(B).next_timeout(),
+        waits_until,
+        "a pre-vote must not reset the election timer"
+    );
     for node in [A, B] {
         assert_eq!((net.at(node).term(), net.at(node).vote()), (Term(1), None));
         assert_eq!(net.unwritten(node), 0);
     }
-    // So that b may say yes to another, and really vote for it.
+    // So b can still grant another pre-vote, and vote for that node.
     net.timeout(C);
     net.deliver(C, B);
     net.deliver(B, C);
@@ -32,7 +36,7 @@ fn a_pre_vote_changes_neither_term_nor_vote_and_writes_nothing() {
 }
 
 #[test]
-fn answers_to_a_pre_vote_are_not_votes() {
+fn pre_vote_replies_do_not_count_as_votes() {
     let mut net = Net::of(&[A, B, C]);
     net.pass(1000);
     net.timeout(A);
@@ -40,7 +44,7 @@ fn answers_to_a_pre_vote_are_not_votes() {
     net.deliver(B, A);
     net.persist(A);
     assert_eq!((net.at(A).role(), net.at(A).term()), (Role::Candidate, Term(2)));
-    // c's answer to the pre-vote comes late, others as they may.
+    // Deliver c's late pre-vote reply, and others with various terms.
     net.deliver(A, C);
     net.deliver(C, A);
     for (term, next) in [(1, 2), (2, 2), (2, 3), (1, 3)] {
@@ -51,7 +55,7 @@ fn answers_to_a_pre_vote_are_not_votes() {
 }
 
 #[test]
-fn a_vote_is_no_answer_to_a_pre_vote() {
+fn vote_does_not_count_as_a_pre_vote() {
     let mut net = Net::of(&[A, B, C, D, E]);
     let say = |net: &mut Net, from, term, body| {
         net.inject(from, A, Message { term: Term(term), body });
@@ -66,12 +70,13 @@ fn a_vote_is_no_answer_to_a_pre_vote() {
     net.timeout(A);
     say(&mut net, B, 2, yes(3));
     assert_eq!(net.at(A).role(), Role::PreCandidate);
-    // Two would vote for a in term 3, and two have in term 2.
+    // Now a has two pre-votes for term 3 and two votes in term 2, which must not be combined.
     say(&mut net, C, 2, Body::VoteReply { granted: true });
     assert_eq!((net.at(A).role(), net.at(A).term()), (Role::PreCandidate, Term(2)));
 }
 
-/// a has stood in term 2, b's vote is on its way to the disk, c is gone, and a asks anew.
+/// Node a has campaigned in term 2 and timed out into a new pre-vote. Node b is still persisting
+/// its vote for a, and c is down.
 fn asks_anew() -> Net {
     let mut net = Net::of(&[A, B, C]);
     net.crash(C, 0);
@@ -88,7 +93,7 @@ fn asks_anew() -> Net {
 }
 
 #[test]
-fn a_vote_that_was_slow_to_become_durable_still_elects_in_its_term() {
+fn slow_vote_still_counts_in_its_term() {
     let mut net = asks_anew();
     net.persist(B);
     net.deliver(B, A);
@@ -96,9 +101,9 @@ fn a_vote_that_was_slow_to_become_durable_still_elects_in_its_term() {
 }
 
 #[test]
-fn votes_from_before_a_restart_elect_nobody() {
+fn votes_from_before_a_restart_are_ignored() {
     let mut net = asks_anew();
-    // It may have led in that term, and have lost what it appended then.
+    // The node may have led in that term, and lost the entries that it appended.
     net.crash(A, 0);
     net.restart(A);
     net.timeout(A);
@@ -110,9 +115,9 @@ fn votes_from_before_a_restart_elect_nobody() {
 }
 
 #[test]
-fn a_follower_in_a_higher_term_answers_a_stale_leader() {
-    // c has become a candidate while nobody heard it. Without its answer the leader would send to
-    // it for ever, and c would ignore it for ever.
+fn follower_in_a_higher_term_responds_to_a_stale_leader() {
+    // Node c reached a higher term while isolated. Without a response, the leader would send to it
+    // forever and be ignored forever.
     for probe in ["heartbeat", "append", "install"] {
         let mut net = Net::led(&[A, B, C], &[]);
         net.isolate(C);
@@ -139,14 +144,14 @@ fn a_follower_in_a_higher_term_answers_a_stale_leader() {
         net.deliver_all(C, A);
         assert_eq!((net.at(A).term(), net.at(A).role()), (Term(7), Role::Follower), "{probe}");
         net.run(3000);
-        let leader = net.leader().expect("a leader again");
+        let leader = net.leader().expect("a new leader is elected");
         assert!(net.at(leader).term() > Term(7));
         assert_eq!(net.at(C).leader(), Some(leader), "{probe}");
     }
 }
 
 #[test]
-fn a_node_in_a_lower_term_learns_the_term_from_its_refused_pre_vote() {
+fn rejected_pre_vote_teaches_the_current_term() {
     let mut net = Net::of(&[A, B, C]);
     net.isolate(C);
     net.elect(A);
@@ -158,17 +163,17 @@ fn a_node_in_a_lower_term_learns_the_term_from_its_refused_pre_vote() {
     net.deliver_all(B, C);
     assert_eq!(net.at(C).term(), net.at(B).term());
     net.run(3000);
-    assert_eq!(net.leader(), Some(B), "the one with the longer log");
+    assert_eq!(net.leader(), Some(B), "the node with the longer log must win");
 }
 
 #[test]
-fn a_node_that_returns_does_not_disrupt_the_leader_that_is_there() {
+fn returning_node_does_not_disrupt_the_leader() {
     let mut net = Net::led(&[A, B, C], &[]);
     let term = net.at(A).term();
     net.isolate(C);
     net.run(10_000);
     assert!(net.at(C).campaigns() > 10);
-    assert_eq!(net.at(C).term(), term, "asking raises no term");
+    assert_eq!(net.at(C).term(), term, "pre-votes must not raise the term");
     net.heal();
     net.run(3000);
     assert_eq!((net.leader(), net.at(A).term()), (Some(A), term));
@@ -176,7 +181,7 @@ fn a_node_that_returns_does_not_disrupt_the_leader_that_is_there() {
 }
 
 #[test]
-fn a_request_for_votes_in_a_higher_term_is_ignored_while_a_leader_is_heard() {
+fn vote_request_is_ignored_during_the_leaders_lease() {
     reaches!(DisruptionIgnored);
     let mut net = Net::led(&[A, B, C], &[]);
     let term = net.at(A).term();
@@ -186,7 +191,7 @@ fn a_request_for_votes_in_a_higher_term_is_ignored_while_a_leader_is_heard() {
         assert_eq!(net.at(node).term(), term);
         assert_eq!(net.unwritten(node), 0);
     }
-    // But not when it has been silent, and not when it has asked for the election itself.
+    // It is granted during a leadership transfer, and after the lease has expired.
     net.inject(C, B, vote(9, 5, true));
     assert_eq!((net.at(B).term(), net.at(B).vote()), (Term(9), Some(C)));
     let mut net = Net::led(&[A, B, C], &[]);
@@ -196,8 +201,8 @@ fn a_request_for_votes_in_a_higher_term_is_ignored_while_a_leader_is_heard() {
 }
 
 #[test]
-fn a_deaf_node_does_not_livelock_elections() {
-    // d is heard by all and hears nobody: it campaigns without end.
+fn node_that_cannot_receive_does_not_livelock_elections() {
+    // Node d can send but not receive, so it campaigns forever.
     let mut net = Net::led(&[A, B, C, D, E], &[]);
     for other in [A, B, C, E] {
         net.cut_one_way(other, D);
@@ -205,27 +210,27 @@ fn a_deaf_node_does_not_livelock_elections() {
     let term = net.at(A).term();
     net.run(5000);
     assert!(net.at(D).campaigns() > 5);
-    assert_eq!((net.leader(), net.at(A).term()), (Some(A), term), "under a leader");
+    assert_eq!((net.leader(), net.at(A).term()), (Some(A), term), "the leader must be undisturbed");
     net.crash(A, 0);
     for _ in 0..30 {
-        // It asks faster than anybody loses patience.
+        // Node d campaigns more often than the other nodes time out.
         net.timeout(D);
         net.run(HEARTBEAT_MS);
     }
-    let leader = net.leader().expect("elected in spite of d");
+    let leader = net.leader().expect("a leader is elected despite d");
     let term = net.at(leader).term();
-    assert!(term <= Term(5), "after few attempts: {term}");
+    assert!(term <= Term(5), "too many elections: term {term}");
     net.run(5000);
     assert_eq!((net.leader(), net.at(leader).term()), (Some(leader), term));
 }
 
 #[test]
-fn a_deaf_leader_gives_way() {
+fn leader_that_cannot_receive_is_replaced() {
     let mut net = Net::led(&[A, B, C], &[]);
     net.cut_one_way(B, A);
     net.cut_one_way(C, A);
     net.run(5000);
-    let leader = net.leader().expect("another leads");
+    let leader = net.leader().expect("another node leads");
     assert_ne!(leader, A);
     assert!(!net.at(A).is_leader());
     let term = net.at(leader).term();
@@ -234,7 +239,7 @@ fn a_deaf_leader_gives_way() {
 }
 
 #[test]
-fn the_same_vote_is_granted_again_in_the_same_term_and_no_other() {
+fn vote_is_repeated_only_for_the_same_candidate() {
     let mut net = Net::of(&[A, B, C]);
     net.pass(1000);
     let yes = |net: &Net, to| net.wire(B, to).last().cloned();
@@ -248,7 +253,7 @@ fn the_same_vote_is_granted_again_in_the_same_term_and_no_other() {
         assert_eq!(yes(&net, A), Some(Body::VoteReply { granted: true }), "round {round}");
         net.lose_everything();
         if round == 1 {
-            // Also after a restart: the vote is read back.
+            // The vote also survives a restart.
             net.crash(B, 0);
             net.restart(B);
         }
@@ -257,7 +262,7 @@ fn the_same_vote_is_granted_again_in_the_same_term_and_no_other() {
 }
 
 #[test]
-fn a_log_that_lacks_something_gets_no_vote() {
+fn candidate_with_an_outdated_log_gets_no_vote() {
     let mut net = Net::of(&[A, B, C]);
     net.isolate(C);
     net.elect(A);
@@ -282,7 +287,7 @@ fn a_log_that_lacks_something_gets_no_vote() {
 }
 
 #[test]
-fn a_damaged_log_neither_votes_nor_acknowledges_nor_campaigns() {
+fn node_with_a_corrupt_log_abstains() {
     reaches!(VoterAbstains);
     let mut net = Net::led(&[A, B, C], &[]);
     net.propose(A, "kept").unwrap();
@@ -293,45 +298,45 @@ fn a_damaged_log_neither_votes_nor_acknowledges_nor_campaigns() {
     net.heal();
     net.run(2000);
     assert!(net.at(C).abstains());
-    assert_eq!(net.at(C).leader(), Some(A), "it knows whom to ask");
+    assert_eq!(net.at(C).leader(), Some(A), "an abstaining node still tracks the leader");
     assert!(!net.at(A).is_active(net.now, C));
-    // Nor does it when its copy takes the place of another, as a restore makes it.
+    // The node also stays silent when a restore installs a new copy.
     let at = net.at(C).commit();
     let base = Snapshot {
         index: at,
-        term: net.at(C).term_at(at).expect("it is in the log"),
+        term: net.at(C).term_at(at).expect("the entry is in the log"),
         membership: net.at(C).membership_at(at).clone(),
         data: Bytes::new(),
     };
     net.with(C, |raft, _| raft.install_copy(Generation(9), base));
     while net.persist(C) {}
-    assert_eq!(net.wire(C, A), [], "it acknowledges nothing");
-    // b and c together could have elected somebody.
+    assert_eq!(net.wire(C, A), [], "an abstaining node must not acknowledge");
+    // Without abstention, b and c could elect a leader.
     net.crash(A, 0);
     net.run(5000);
     assert_eq!(net.leader(), None);
     assert_eq!(net.at(C).campaigns(), 0);
-    assert_eq!(net.host(C).disk().hard_state.vote, Some(A), "as it was");
+    assert_eq!(net.host(C).disk().hard_state.vote, Some(A), "the vote must be unchanged");
     net.restart(A);
     net.run(3000);
     assert!(net.leader().is_some());
 }
 
 #[test]
-fn a_leader_that_reaches_no_quorum_resigns() {
+fn leader_without_a_quorum_steps_down() {
     reaches!(LeaderWithoutQuorum);
     let mut net = Net::led(&[A, B, C, D], &[]);
     net.cut(A, B);
     net.cut(A, C);
     net.run(2000);
-    assert!(net.at(A).is_leader(), "half with the tie-breaker is enough");
+    assert!(net.at(A).is_leader(), "half with the tie-breaker is a quorum");
     net.cut(A, D);
     net.run(2000);
     assert!(!net.at(A).is_leader());
 }
 
 #[test]
-fn a_lost_link_to_the_leader_starts_an_election_that_its_lease_still_prevents() {
+fn lost_link_triggers_a_campaign_but_the_lease_protects_the_leader() {
     let mut net = Net::led(&[A, B, C], &[]);
     let term = net.at(A).term();
     net.run(1000);
@@ -341,7 +346,7 @@ fn a_lost_link_to_the_leader_starts_an_election_that_its_lease_still_prevents() 
     net.run(200);
     assert!(net.at(B).campaigns() > 0);
     assert_eq!((net.leader(), net.at(A).term()), (Some(A), term));
-    // When all have lost it, nobody waits.
+    // If all followers lose their link, they elect a leader without waiting for the timeout.
     net.crash(A, 0);
     net.with(C, |raft, now| raft.link_lost(now, A));
     net.with(B, |raft, now| raft.link_lost(now, A));

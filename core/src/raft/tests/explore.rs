@@ -1,7 +1,9 @@
-//! Thousands of short random runs. Anything may happen in any order: messages late, lost, twice and
-//! in the wrong order, crashes that keep any prefix of what was being written, changes, hand-overs,
-//! compaction. [`super::checks::Checks`] holds the safety properties after every step; then faults
-//! stop, and everything must come together again by itself.
+//! Thousands of short randomized runs.
+//!
+//! Messages are delayed, lost, duplicated and reordered. Crashes keep any prefix of the pending
+//! writes. Membership changes, leadership transfers and compactions happen at random.
+//! [`super::checks::Checks`] verifies safety after every step. Then faults stop, and the cluster
+//! must converge by itself.
 
 use std::collections::BTreeMap;
 
@@ -13,20 +15,20 @@ use super::net::{Net, membership};
 use crate::storage::Window;
 
 const NODES: u128 = 6;
-/// How long it may take to come together again, in simulated time.
+/// Time limit for convergence, in simulated milliseconds.
 const RECOVERY_MS: u64 = 30_000;
 
 struct Explorer {
     net: Net,
     rng: ChaCha8Rng,
-    /// Whether messages may overtake each other and come twice.
+    /// Whether messages may be reordered, duplicated and lost.
     chaos: bool,
-    /// What was committed anywhere when a read was asked for.
+    /// The highest index applied on any node when each read began, by token.
     reads: BTreeMap<u64, Index>,
     committed: Index,
     asked: u64,
     version: u64,
-    /// What the runs have reached; a campaign that never got there has shown nothing.
+    /// Coverage counts, to verify that the runs reach the interesting cases.
     marks: BTreeMap<&'static str, u64>,
 }
 
@@ -43,13 +45,13 @@ impl Explorer {
         let chaos = rng.next_u64().is_multiple_of(2);
         let mut net = Net::with_membership(first, seed);
         if rng.next_u64().is_multiple_of(2) {
-            // Small messages and windows: what is rare becomes common.
+            // Small messages and windows make rare cases common.
             net.limits.append_count_max = 1 + usize::try_from(rng.next_u64() % 3).unwrap();
             net.limits.in_flight_max = 1 + usize::try_from(rng.next_u64() % 3).unwrap();
             net.restart_all();
         }
         if rng.next_u64().is_multiple_of(2) {
-            // Logs that keep next to nothing in memory, and content that is apart from them.
+            // Use external snapshot data, and keep almost no entries in memory.
             let entries_max = usize::try_from(rng.next_u64() % 5).unwrap();
             let bytes_max = [usize::MAX, 100, 300][usize::try_from(rng.next_u64() % 3).unwrap()];
             net.limits.window = Window { entries_max, bytes_max };
@@ -92,7 +94,7 @@ impl Explorer {
             96 if self.chance(2) => self.links(),
             97 => self.crash_or_restart(),
             98 => self.owner(),
-            // A calm while: most of what is interesting needs a leader.
+            // A fault-free phase, because most interesting cases need a leader.
             99 if self.chance(3) => self.calm(),
             _ => self.deliver(),
         }
@@ -124,7 +126,7 @@ impl Explorer {
         }
     }
 
-    /// A disk answers what it was asked, or finds that it cannot; and copies arrive.
+    /// Completes or fails a pending disk read, or delivers a snapshot.
     fn answer_read(&mut self) {
         let node = self.node();
         let Some(read) = self.net.host(node).wanted.front().copied() else {
@@ -184,7 +186,7 @@ impl Explorer {
         let now = self.net.now;
         let present = self.net.at(leader).membership().clone();
         let mut half = present.incoming.clone();
-        // Mostly what a plan would do: some learners in, some voters out, the tie-breaker moved.
+        // A typical change: promote some learners, remove some voters and move the tie-breaker.
         for id in (1..=NODES).map(NodeId) {
             let ready = present.learners.contains(&id) && self.net.at(leader).is_caught_up(now, id);
             if half.voters.contains(&id) {
@@ -272,7 +274,7 @@ impl Explorer {
         }
     }
 
-    /// Reads are linearizable; and what has been reached.
+    /// Tracks the applied index and checks that reads are linearizable.
     fn look(&mut self) {
         for host in self.net.hosts.values_mut() {
             if let Some(raft) = &host.raft {
@@ -285,7 +287,7 @@ impl Explorer {
         }
     }
 
-    /// Faults stop: everybody runs, every link works.
+    /// Restarts all nodes, heals all links and waits for convergence.
     fn recover(&mut self) {
         for node in self.net.nodes() {
             if !self.net.is_up(node) {
@@ -309,16 +311,16 @@ impl Explorer {
         panic!("{}:\n{}", self.trouble().unwrap_or_default(), nodes.join("\n"));
     }
 
-    /// Why it has not come together yet.
+    /// Why the cluster has not converged, if it has not.
     fn trouble(&self) -> Option<String> {
-        let Some(leader) = self.net.leader() else { return Some("nobody leads".to_owned()) };
+        let Some(leader) = self.net.leader() else { return Some("there is no leader".to_owned()) };
         let raft = self.net.at(leader);
         let membership = raft.membership();
         if !raft.is_settled_leader() || raft.commit() < raft.last_index() {
             return Some("the leader cannot commit".to_owned());
         }
         if membership.is_joint() || !membership.is_voter(leader) {
-            return Some("the change does not end".to_owned());
+            return Some("the membership change has not finished".to_owned());
         }
         let behind = |id: &NodeId| self.net.at(*id).commit() < raft.commit();
         let lagging = membership.members().into_iter().find(behind);
@@ -362,14 +364,17 @@ fn explore(seeds: std::ops::Range<u64>) {
         "copy",
     ];
     for mark in expected {
-        assert!(marks.get(mark).is_some_and(|n| *n > 50), "too seldom: {mark} {marks:?}");
+        assert!(
+            marks.get(mark).is_some_and(|n| *n > 50),
+            "insufficient coverage of {mark}: {marks:?}"
+        );
     }
-    assert!(reigns > 1000, "{reigns} reigns");
+    assert!(reigns > 1000, "only {reigns} terms had a leader");
 }
 
 #[test]
-#[ignore = "takes minutes; run it after a change of core::raft"]
-fn very_many_random_runs_are_safe_and_recover() {
+#[ignore = "takes minutes; run it after changing the Raft implementation"]
+fn many_random_runs_are_safe_and_recover() {
     explore(3000..100_000);
 }
 

@@ -1,4 +1,4 @@
-//! How entries and snapshots reach a member: windows, lost messages, catching up.
+//! Replication tests: flow control, lost messages and catching up.
 
 use super::super::progress::Flow;
 use super::super::*;
@@ -6,11 +6,14 @@ use super::net::*;
 use crate::marks::reaches;
 
 fn progress(net: &Net, leader: NodeId, member: NodeId) -> Progress {
-    let Office::Leader(leading) = &net.at(leader).office else { panic!("it leads") };
+    let Office::Leader(leading) = &net.at(leader).office else {
+        panic!("the node is not the leader")
+    };
     leading.progress[&member].clone()
 }
 
-/// Heartbeats go round `count` times; entries to `deaf` are lost, and so are its answers to them.
+/// Runs `count` heartbeat rounds while dropping appends and snapshots to `deaf`, and its
+/// acknowledgements.
 fn heartbeats_only(net: &mut Net, count: u64, deaf: NodeId) {
     for _ in 0..count {
         net.run_but_lose(HEARTBEAT_MS, deaf, |body| {
@@ -20,9 +23,9 @@ fn heartbeats_only(net: &mut Net, count: u64, deaf: NodeId) {
 }
 
 #[test]
-fn a_window_full_of_lost_messages_opens_again_without_a_new_link() {
+fn window_full_of_lost_messages_reopens() {
     let mut net = Net::led(&[A, B, C], &[]);
-    // Commit indexes alone are sent too; only they are lost, until they fill the window.
+    // Drop only the appends that carry just a commit index, until they fill the window.
     for number in 0..IN_FLIGHT_MAX {
         net.propose(A, &format!("{number}")).unwrap();
         net.persist(A);
@@ -41,7 +44,7 @@ fn a_window_full_of_lost_messages_opens_again_without_a_new_link() {
 }
 
 #[test]
-fn no_more_than_a_window_is_sent_to_a_member_that_does_not_answer() {
+fn unresponsive_member_gets_at_most_one_window() {
     let mut net = Net::led(&[A, B, C], &[]);
     net.lose_everything();
     for number in 0..500 {
@@ -52,7 +55,7 @@ fn no_more_than_a_window_is_sent_to_a_member_that_does_not_answer() {
         net.wire(A, B).iter().filter(|body| matches!(body, Body::Append { .. })).count()
     };
     assert_eq!(appends(&net), IN_FLIGHT_MAX);
-    // Each answer lets one more leave, with all that has come together.
+    // Each acknowledgement releases one more message, which batches the accumulated entries.
     net.deliver(A, B);
     net.persist(B);
     net.deliver_all(B, A);
@@ -62,7 +65,7 @@ fn no_more_than_a_window_is_sent_to_a_member_that_does_not_answer() {
 }
 
 #[test]
-fn a_leader_whose_disk_stands_still_takes_a_bounded_number_of_entries() {
+fn leader_with_a_stalled_disk_limits_proposals() {
     for voters in [&[A][..], &[A, B, C][..]] {
         let mut net = Net::led(voters, &[]);
         let taken = (0..1000).take_while(|n| net.propose(A, &format!("{n}")).is_ok()).count();
@@ -77,7 +80,7 @@ fn a_leader_whose_disk_stands_still_takes_a_bounded_number_of_entries() {
 }
 
 #[test]
-fn one_message_holds_a_bounded_number_of_bytes() {
+fn append_size_is_limited() {
     let mut net = Net::led(&[A, B], &[C]);
     net.isolate(C);
     for _ in 0..40 {
@@ -109,7 +112,7 @@ fn one_message_holds_a_bounded_number_of_bytes() {
 }
 
 #[test]
-fn a_lost_snapshot_is_sent_again_without_a_new_link() {
+fn lost_snapshot_is_resent() {
     let mut net = Net::led(&[A, B], &[C]);
     net.isolate(C);
     net.propose(A, "one").unwrap();
@@ -134,7 +137,7 @@ fn a_lost_snapshot_is_sent_again_without_a_new_link() {
 }
 
 #[test]
-fn a_snapshot_brings_the_membership_with_it() {
+fn snapshot_carries_the_membership() {
     let mut net = Net::led(&[A, B], &[C, D]);
     net.isolate(C);
     net.change(A, change(&[A, B, D], &[C], 2)).unwrap();
@@ -150,13 +153,13 @@ fn a_snapshot_brings_the_membership_with_it() {
 }
 
 #[test]
-fn what_is_under_way_is_not_sent_again_because_reads_are_many() {
+fn read_heartbeats_do_not_trigger_retransmission() {
     let mut net = Net::led(&[A, B, C], &[]);
     net.lose_everything();
     net.propose(A, "slow").unwrap();
     let sent = progress(&net, A, B).next;
     net.deliver_all(A, B);
-    // b's disk takes its time; meanwhile a hundred reads, each with a heartbeat of its own.
+    // While b's disk is slow, a hundred reads each trigger a heartbeat.
     for token in 0..100 {
         net.with(A, |raft, _| raft.read(token)).unwrap();
         net.deliver_all(A, B);
@@ -169,7 +172,7 @@ fn what_is_under_way_is_not_sent_again_because_reads_are_many() {
 }
 
 #[test]
-fn a_probe_is_not_repeated_before_its_answer_may_have_come() {
+fn probe_is_not_repeated_too_early() {
     let mut net = Net::of(&[A, B, C]);
     net.pass(1000);
     net.timeout(A);
@@ -190,7 +193,7 @@ fn a_probe_is_not_repeated_before_its_answer_may_have_come() {
 }
 
 #[test]
-fn entries_lost_on_the_way_are_sent_again_without_a_new_link() {
+fn lost_entries_are_resent() {
     reaches!(AppendAfterGap);
     let mut net = Net::led(&[A, B, C], &[]);
     net.propose(A, "lost").unwrap();
@@ -203,8 +206,8 @@ fn entries_lost_on_the_way_are_sent_again_without_a_new_link() {
 }
 
 #[test]
-fn a_member_that_returns_is_sent_what_it_lacks_and_not_a_snapshot_or_the_whole_log() {
-    // b has become leader and compacted while c was away: it has not heard of c in its term.
+fn returning_member_gets_only_the_missing_entries() {
+    // Node b becomes leader while c is isolated, so it does not know c's match index.
     let mut net = Net::led(&[A, B, C], &[]);
     for number in 0..5 {
         net.propose(A, &format!("{number}")).unwrap();
@@ -214,7 +217,7 @@ fn a_member_that_returns_is_sent_what_it_lacks_and_not_a_snapshot_or_the_whole_l
     net.propose(A, "missed").unwrap();
     net.settle();
     let held = net.at(C).last_index();
-    // b's snapshot ends where c's log does, and its log goes on from there.
+    // Node b must probe for the end of c's log.
     net.with(A, |raft, now| raft.transfer(now, B)).unwrap();
     net.settle();
     assert_eq!(net.leader(), Some(B));
@@ -229,13 +232,13 @@ fn a_member_that_returns_is_sent_what_it_lacks_and_not_a_snapshot_or_the_whole_l
     for body in sent {
         assert!(!matches!(body, Body::Install { .. }));
         let Body::Append { entries, .. } = body else { continue };
-        assert!(entries.iter().all(|e| e.index > held), "c has {entries:?}");
+        assert!(entries.iter().all(|e| e.index > held), "c already has {entries:?}");
     }
     assert_eq!(net.at(C).last_index(), net.at(B).last_index());
 }
 
 #[test]
-fn a_member_whose_answer_to_a_snapshot_was_lost_is_not_sent_it_again() {
+fn snapshot_is_not_resent_when_its_ack_is_lost() {
     let mut net = Net::led(&[A, B], &[C]);
     net.isolate(C);
     net.propose(A, "one").unwrap();
@@ -257,7 +260,7 @@ fn a_member_whose_answer_to_a_snapshot_was_lost_is_not_sent_it_again() {
 }
 
 #[test]
-fn a_leader_that_commits_nothing_takes_a_bounded_number_of_proposals() {
+fn uncommitted_entries_are_limited() {
     let mut net = Net::led(&[A, B, C], &[]);
     net.isolate(A);
     let taken = (0..20_000)

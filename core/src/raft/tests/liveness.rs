@@ -1,13 +1,13 @@
-//! What must go on again by itself, whatever stopped it.
+//! Liveness tests: the cluster must resume progress by itself after each kind of failure.
 
 use super::super::*;
 use super::net::*;
 use crate::marks::reaches;
 
 #[test]
-fn a_pre_vote_of_a_voter_in_a_lower_term_counts() {
-    // b was promoted and does not know it yet, so that it never campaigns itself. a has been a
-    // candidate, its request to b was lost: a is in term 3, b in term 2.
+fn pre_vote_from_a_lower_term_counts() {
+    // Node b was promoted but does not know it, so it never campaigns. Node a campaigned and its
+    // request to b was lost, which leaves a in term 3 and b in term 2.
     let mut net = Net::led(&[C, A], &[B]);
     net.cut(C, B);
     net.cut(A, B);
@@ -31,10 +31,10 @@ fn a_pre_vote_of_a_voter_in_a_lower_term_counts() {
 }
 
 #[test]
-fn a_leader_that_was_cut_off_while_removing_itself_finishes_it() {
-    // Thesis, section 4.2.2: a server that is not in its latest membership must still campaign
-    // while that is uncommitted. Here b needs a's vote by the joint membership, and a must refuse
-    // it, for a's log is longer.
+fn self_removal_completes_after_a_partition() {
+    // Thesis, section 4.2.2: a server must still campaign while its removal is uncommitted. Here b
+    // needs a's vote under the joint membership, and a must refuse it because its own log is
+    // longer.
     let mut net = Net::led(&[A, B], &[]);
     net.change(A, change(&[B], &[], 2)).unwrap();
     net.settle_but(&[A]);
@@ -55,7 +55,7 @@ fn a_leader_that_was_cut_off_while_removing_itself_finishes_it() {
 }
 
 #[test]
-fn a_leader_that_crashes_while_removing_itself_finishes_it() {
+fn self_removal_completes_after_a_crash() {
     let mut net = Net::led(&[A, B], &[]);
     net.change(A, change(&[B], &[A], 2)).unwrap();
     net.settle_but(&[A]);
@@ -74,7 +74,7 @@ fn a_leader_that_crashes_while_removing_itself_finishes_it() {
 }
 
 #[test]
-fn a_tie_breaker_that_restarts_does_not_disrupt_the_leader_of_two() {
+fn restarting_tie_breaker_does_not_disrupt_the_other_voter() {
     let mut net = Net::led(&[A, B], &[]);
     net.with(A, |raft, now| raft.transfer(now, B)).unwrap();
     net.settle();
@@ -88,7 +88,7 @@ fn a_tie_breaker_that_restarts_does_not_disrupt_the_leader_of_two() {
 }
 
 #[test]
-fn a_tie_breaker_of_two_that_restarts_alone_leads() {
+fn tie_breaker_of_two_is_elected_alone() {
     let mut net = Net::led(&[A, B], &[]);
     net.crash(B, 0);
     net.crash(A, 0);
@@ -98,7 +98,7 @@ fn a_tie_breaker_of_two_that_restarts_alone_leads() {
 }
 
 #[test]
-fn a_single_voter_that_restarts_leads_at_once() {
+fn sole_voter_leads_immediately_after_restart() {
     let mut net = Net::led(&[A], &[]);
     net.crash(A, 0);
     net.restart(A);
@@ -106,7 +106,8 @@ fn a_single_voter_that_restarts_leads_at_once() {
     assert_eq!(net.leader(), Some(A));
 }
 
-/// Lets `steps` single things happen, one disk or one message at a time, in a fixed order.
+/// Performs single disk writes and deliveries in a fixed order, stopping after `steps`. Returns
+/// `false` if the network went idle first.
 fn take_steps(net: &mut Net, mut steps: usize) -> bool {
     loop {
         let mut quiet = true;
@@ -128,7 +129,7 @@ fn take_steps(net: &mut Net, mut steps: usize) -> bool {
     }
 }
 
-/// A leads `voters` and `learners`, is asked for `to`, and dies after each possible number of steps.
+/// Has leader `A` change the voters to `to`, and crashes it after each possible number of steps.
 fn dies_at_each_step(voters: &[NodeId], learners: &[NodeId], to: &[NodeId], returns: bool) {
     for steps in 0.. {
         let mut net = Net::led(voters, learners);
@@ -140,7 +141,7 @@ fn dies_at_each_step(voters: &[NodeId], learners: &[NodeId], to: &[NodeId], retu
             net.restart(A);
         }
         net.run(4000);
-        let leader = net.leader().unwrap_or_else(|| panic!("nobody leads after step {steps}"));
+        let leader = net.leader().unwrap_or_else(|| panic!("no leader after step {steps}"));
         let raft = net.at(leader);
         let new = Membership { version: ConfigVersion(2), ..membership(to, &[]) };
         assert!(*raft.membership() == old || *raft.membership() == new, "after step {steps}");
@@ -158,14 +159,14 @@ fn dies_at_each_step(voters: &[NodeId], learners: &[NodeId], to: &[NodeId], retu
 }
 
 #[test]
-fn a_change_ends_whenever_its_leader_dies() {
+fn change_completes_or_reverts_after_a_leader_crash() {
     dies_at_each_step(&[A, B, C], &[D], &[B, C, D], false);
     dies_at_each_step(&[A, B, C], &[D], &[B, A, C, D], false);
     dies_at_each_step(&[A, B, C, D], &[], &[B, C, D], false);
 }
 
 #[test]
-fn a_change_ends_whenever_its_leader_dies_and_returns() {
+fn change_completes_or_reverts_after_a_leader_restart() {
     dies_at_each_step(&[A, B], &[], &[B], true);
     dies_at_each_step(&[A, B], &[C], &[C], true);
     dies_at_each_step(&[A, B], &[C, D], &[C, D], true);
@@ -173,16 +174,16 @@ fn a_change_ends_whenever_its_leader_dies_and_returns() {
 }
 
 #[test]
-fn a_removed_node_that_goes_on_campaigning_disturbs_nobody() {
+fn removed_node_that_keeps_campaigning_is_harmless() {
     let mut net = Net::led(&[A, B, C], &[]);
     net.change(A, change(&[A, B], &[], 2)).unwrap();
     net.settle();
     let term = net.at(A).term();
-    assert!(net.at(C).membership().is_joint(), "that it is out, its own log does not say");
+    assert!(net.at(C).membership().is_joint(), "c never receives the entry that removes it");
     net.run(10_000);
     assert!(net.at(C).campaigns() > 5);
     assert_eq!((net.leader(), net.at(A).term()), (Some(A), term));
-    // Nor is it elected when there is no leader: its log ends before the change does.
+    // It cannot win even without a leader, because its log lacks the final membership.
     net.crash(A, 0);
     net.run(10_000);
     assert_eq!(net.leader(), None);
@@ -193,7 +194,7 @@ fn a_removed_node_that_goes_on_campaigning_disturbs_nobody() {
 }
 
 #[test]
-fn learners_that_never_answer_hold_nothing_up() {
+fn unresponsive_learners_block_nothing() {
     let mut net = Net::led(&[A, B, C], &[]);
     net.change(A, change(&[A, B, C], &[D, E], 2)).unwrap();
     net.settle();
@@ -212,12 +213,12 @@ fn learners_that_never_answer_hold_nothing_up() {
 }
 
 #[test]
-fn a_demoted_voter_that_led_gives_way_and_learns_on() {
+fn demoted_leader_steps_down_and_keeps_replicating() {
     reaches!(LeaderLeftOut);
     let mut net = Net::led(&[A, B, C], &[]);
     net.change(A, change(&[B, C], &[A], 2)).unwrap();
     net.run(1000);
-    let leader = net.leader().expect("another leads");
+    let leader = net.leader().expect("another node leads");
     assert_ne!(leader, A);
     net.propose(leader, "x").unwrap();
     net.run(200);
@@ -230,7 +231,7 @@ fn a_demoted_voter_that_led_gives_way_and_learns_on() {
 }
 
 #[test]
-fn a_pause_of_the_leader_does_not_depose_it_by_itself() {
+fn paused_leader_does_not_step_down() {
     let mut net = Net::led(&[A, B, C], &[]);
     let term = net.at(A).term();
     net.pass(10_000);

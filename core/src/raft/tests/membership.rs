@@ -1,11 +1,11 @@
-//! Changes of membership: the traps others fell into.
+//! Membership change tests, including known pitfalls of Raft implementations.
 
 use super::super::*;
 use super::net::*;
 use crate::marks::reaches;
 
 #[test]
-fn a_change_is_refused_before_an_entry_of_the_own_term_is_committed() {
+fn change_requires_a_commit_in_the_current_term() {
     let mut net = Net::of(&[A, B, C]);
     net.pass(1000);
     net.timeout(A);
@@ -24,7 +24,7 @@ fn a_change_is_refused_before_an_entry_of_the_own_term_is_committed() {
 }
 
 #[test]
-fn a_membership_is_in_force_at_append_and_reverted_when_truncated() {
+fn membership_applies_on_append_and_reverts_on_truncation() {
     reaches!(LogCut, MembershipCut);
     let mut net = Net::led(&[A, B, C], &[D]);
     let old = net.at(A).membership().clone();
@@ -34,17 +34,17 @@ fn a_membership_is_in_force_at_append_and_reverted_when_truncated() {
     while net.persist(A) {}
     net.deliver_all(A, B);
     for node in [A, B] {
-        assert!(net.at(node).membership().is_joint(), "in force though not committed");
+        assert!(net.at(node).membership().is_joint(), "in effect although uncommitted");
         assert!(net.at(node).membership_index() > net.at(node).commit());
     }
-    // b dies before the entry is durable there; a restarts, and it is still in force.
+    // Node b crashes before the entry is durable and loses it. On a it survives a restart.
     net.crash(B, 0);
     net.restart(B);
     assert_eq!(*net.at(B).membership(), old);
     net.crash(A, 0);
     net.restart(A);
     assert!(net.at(A).membership().is_joint());
-    // Another leader, who has never heard of it, cuts it off.
+    // A new leader that never saw the entry truncates it.
     net.cut(A, B);
     net.elect(C);
     net.propose(C, "instead").unwrap();
@@ -61,7 +61,7 @@ fn a_membership_is_in_force_at_append_and_reverted_when_truncated() {
 }
 
 #[test]
-fn a_leader_that_inherits_a_joint_entry_finishes_the_change() {
+fn new_leader_finishes_an_inherited_joint_change() {
     reaches!(ElectedUnderJoint);
     let mut net = Net::led(&[A, B, C], &[D]);
     net.cut(A, C);
@@ -87,15 +87,15 @@ fn a_leader_that_inherits_a_joint_entry_finishes_the_change() {
 #[test]
 fn changes_are_not_interleaved() {
     let mut net = Net::led(&[A, B, C], &[D, E]);
-    // Not while an entry that changes learners alone is uncommitted,
+    // Rejected while a learner-only change is uncommitted.
     net.change(A, change(&[A, B, C], &[D], 2)).unwrap();
     assert_eq!(net.change(A, change(&[A, B, C, D], &[], 3)), Err(ChangeError::InProgress));
     net.settle();
-    // not while the membership is joint,
+    // Rejected while the membership is joint.
     net.change(A, change(&[A, B, C, D], &[], 3)).unwrap();
     let next = change(&[A, B, C], &[D], 4);
     assert_eq!(net.change(A, next.clone()), Err(ChangeError::InProgress));
-    // and not before the entry that leaves it is committed.
+    // Rejected until the final membership is committed.
     net.persist(A);
     while net.at(A).membership().is_joint() {
         for node in [B, C, D] {
@@ -112,8 +112,8 @@ fn changes_are_not_interleaved() {
 }
 
 #[test]
-fn a_learner_answers_votes_for_it_may_be_a_voter_without_knowing() {
-    // {a, b} to {a, b, c}: c has caught up and gets none of the two entries; a dies. b needs c.
+fn learner_votes_because_it_may_have_been_promoted() {
+    // {a, b} to {a, b, c}: c receives neither entry and a crashes, so b needs c's vote.
     let mut net = Net::led(&[A, B], &[C]);
     net.cut(A, C);
     net.change(A, change(&[A, B, C], &[], 2)).unwrap();
@@ -127,7 +127,7 @@ fn a_learner_answers_votes_for_it_may_be_a_voter_without_knowing() {
 }
 
 #[test]
-fn a_learner_stays_a_learner_through_updates_and_counts_for_nothing() {
+fn learner_survives_changes_and_never_counts() {
     let mut net = Net::led(&[A, B], &[C]);
     net.change(A, change(&[A, B], &[C, D], 2)).unwrap();
     net.add(D);
@@ -140,13 +140,13 @@ fn a_learner_stays_a_learner_through_updates_and_counts_for_nothing() {
         assert_eq!(membership.incoming, half(&[B, A]));
         assert_eq!(membership.version, ConfigVersion(3));
     }
-    // b is the tie-breaker now: a with both learners is not enough.
+    // Node b is now the tie-breaker, so a and both learners are not a quorum.
     net.cut(A, B);
     let index = net.propose(A, "x").unwrap();
     net.settle();
     assert_eq!(net.copies(index, net.at(A).term()), 3);
     assert!(net.at(A).commit() < index);
-    // And no learner campaigns.
+    // Learners never campaign.
     net.crash(A, 0);
     net.crash(B, 0);
     net.run(5000);
@@ -154,21 +154,21 @@ fn a_learner_stays_a_learner_through_updates_and_counts_for_nothing() {
 }
 
 #[test]
-fn a_learner_that_is_unreachable_or_behind_is_not_promoted() {
+fn unreachable_or_lagging_learner_is_not_promoted() {
     let mut net = Net::led(&[A, B], &[C]);
     let promote = || change(&[A, B, C], &[], 2);
-    // It holds everything, but has not answered for long.
+    // The learner has all entries but has not responded recently.
     net.isolate(C);
     net.run(2000);
     assert_eq!(net.change(A, promote()), Err(ChangeError::NotCaughtUp(C)));
-    // It answers, but lacks what is committed.
+    // The learner responds but lacks committed entries.
     net.propose(A, "x").unwrap();
     net.settle();
     net.cut.clear();
     net.run_but(500, &[C]);
     assert!(net.at(A).is_active(net.now, C));
     assert_eq!(net.change(A, promote()), Err(ChangeError::NotCaughtUp(C)));
-    // It has never been a learner.
+    // The node is not a learner.
     net.add(D);
     let stranger = change(&[A, B, D], &[C], 2);
     assert_eq!(net.change(A, stranger), Err(ChangeError::NotCaughtUp(D)));
@@ -177,13 +177,13 @@ fn a_learner_that_is_unreachable_or_behind_is_not_promoted() {
 }
 
 #[test]
-fn a_learner_that_is_an_entry_behind_at_every_look_is_promoted_while_writes_go_on() {
+fn learner_is_promoted_under_continuous_writes() {
     let mut net = Net::led(&[A, B], &[C]);
     net.run(1000);
     net.propose(A, "0").unwrap();
     net.persist(A);
     for number in 1..100 {
-        // The entry before is on its way to c's disk while the next is committed without it.
+        // Node c is still persisting the previous entry when the next one commits.
         net.deliver_all(A, C);
         net.propose(A, &number.to_string()).unwrap();
         net.persist(A);
@@ -201,11 +201,11 @@ fn a_learner_that_is_an_entry_behind_at_every_look_is_promoted_while_writes_go_o
             return;
         }
     }
-    panic!("it is never promoted");
+    panic!("the learner was never promoted");
 }
 
 #[test]
-fn a_leader_that_removes_itself_leads_until_that_is_committed_without_counting_itself() {
+fn leader_commits_its_own_removal_without_counting_itself() {
     let mut net = Net::led(&[A, B, C, D], &[]);
     let term = net.at(A).term();
     net.change(A, change(&[B, C, D], &[], 2)).unwrap();
@@ -222,29 +222,33 @@ fn a_leader_that_removes_itself_leads_until_that_is_committed_without_counting_i
     net.deliver_all(A, B);
     net.persist(B);
     net.deliver_all(B, A);
-    // a and b hold it: two of four, but one of the three that count.
+    // Nodes a and b have the entry, but only b is among the three new voters.
     assert!(net.at(A).membership_index() > net.at(A).commit());
     assert!(net.at(A).is_leader());
     net.heal();
     net.run(2 * HEARTBEAT_MS);
-    // It hands over, and nobody waits for an election time-out.
+    // Leadership is transferred, without an election timeout.
     let leader = net.leader().expect("one of the others leads");
     assert_ne!(leader, A);
     assert_eq!(net.at(leader).term(), term.next());
     assert!(!net.at(A).is_leader());
     net.run(2000);
-    assert_eq!(net.at(leader).term(), term.next(), "and a does not disturb");
+    assert_eq!(net.at(leader).term(), term.next(), "a must not disrupt the new leader");
 }
 
 #[test]
-fn leadership_is_not_handed_to_a_node_that_is_out_or_going_out_or_a_learner() {
+fn transfer_to_a_removed_node_or_learner_is_rejected() {
     let mut net = Net::led(&[A, B, C, D], &[E]);
     let to = |net: &mut Net, node| net.with(A, |raft, now| raft.transfer(now, node));
     assert_eq!(to(&mut net, E), Err(TransferError::NotVoter));
     assert_eq!(to(&mut net, A), Err(TransferError::NotVoter));
     net.change(A, change(&[A, B, C], &[E], 2)).unwrap();
     assert!(net.at(A).membership().is_joint());
-    assert_eq!(to(&mut net, D), Err(TransferError::NotVoter), "a voter of the old half only");
+    assert_eq!(
+        to(&mut net, D),
+        Err(TransferError::NotVoter),
+        "d is only in the outgoing voter set"
+    );
     net.settle();
     assert_eq!(to(&mut net, D), Err(TransferError::NotVoter));
     assert!(!net.at(A).is_transferring());
@@ -252,7 +256,7 @@ fn leadership_is_not_handed_to_a_node_that_is_out_or_going_out_or_a_learner() {
 }
 
 #[test]
-fn a_change_is_refused_while_leadership_is_handed_over() {
+fn change_is_rejected_during_a_transfer() {
     let mut net = Net::led(&[A, B, C], &[]);
     net.cut(A, B);
     net.with(A, |raft, now| raft.transfer(now, B)).unwrap();
@@ -261,7 +265,7 @@ fn a_change_is_refused_while_leadership_is_handed_over() {
 }
 
 #[test]
-fn the_tie_breaker_moves_while_its_holder_is_away_and_only_one_side_decides_after() {
+fn moving_an_absent_tie_breaker_does_not_split_the_cluster() {
     let mut net = Net::led(&[A, B, C, D], &[]);
     net.isolate(A);
     net.elect(B);
@@ -270,13 +274,13 @@ fn the_tie_breaker_moves_while_its_holder_is_away_and_only_one_side_decides_afte
     net.settle();
     assert!(
         net.at(B).membership().is_joint(),
-        "b and c are half of the old, without its tie-breaker"
+        "b and c are half of the old voters, without the tie-breaker"
     );
     net.cut.retain(|(from, to)| [*from, *to].contains(&A));
     net.with(B, |raft, now| raft.link_open(now, D));
     net.settle();
     assert_eq!(net.at(B).membership().incoming, half(&[B, A, C, D]));
-    // Two and two: a believes that it is still the tie-breaker, and finds d.
+    // Split two against two. Node a still believes that it is the tie-breaker, and can reach d.
     net.heal();
     for (one, other) in [(A, B), (A, C), (D, B), (D, C)] {
         net.cut(one, other);
@@ -290,27 +294,27 @@ fn the_tie_breaker_moves_while_its_holder_is_away_and_only_one_side_decides_afte
 }
 
 #[test]
-fn a_tie_breaker_of_two_does_not_move_while_its_holder_is_away() {
+fn absent_tie_breaker_of_two_cannot_be_moved() {
     let mut net = Net::led(&[A, B], &[]);
     net.crash(A, 0);
     net.run(5000);
-    assert_eq!(net.leader(), None, "b alone decides nothing");
+    assert_eq!(net.leader(), None, "b alone is not a quorum");
     let refused = net.change(B, change(&[B, A], &[], 2));
     assert_eq!(refused, Err(ChangeError::NotLeader));
 }
 
 #[test]
-fn a_change_from_an_older_configuration_version_is_refused() {
+fn change_with_an_older_config_version_is_rejected() {
     let mut net = Net::led(&[A, B, C], &[D]);
     net.change(A, change(&[A, B, C], &[], 5)).unwrap();
     net.settle();
     let older = net.change(A, change(&[A, B], &[], 4));
     let (asked, held) = (ConfigVersion(4), ConfigVersion(5));
     assert_eq!(older, Err(ChangeError::OldVersion { asked, held }));
-    // One version may take several steps.
+    // One version may need several changes.
     assert!(net.change(A, change(&[A, B], &[], 5)).is_ok());
     net.settle();
-    // What a successor inherits counts too.
+    // A new leader enforces the inherited version too.
     net.with(A, |raft, now| raft.transfer(now, B)).unwrap();
     net.settle();
     let older = net.change(B, change(&[A], &[], 3));
@@ -319,7 +323,7 @@ fn a_change_from_an_older_configuration_version_is_refused() {
 }
 
 #[test]
-fn a_change_must_leave_voters_a_tie_breaker_among_them_and_nobody_twice() {
+fn malformed_change_is_rejected() {
     let mut net = Net::led(&[A, B, C], &[D]);
     let mut nobody = change(&[], &[D], 2);
     assert_eq!(net.change(A, nobody.clone()), Err(ChangeError::Malformed));
@@ -331,8 +335,8 @@ fn a_change_must_leave_voters_a_tie_breaker_among_them_and_nobody_twice() {
 }
 
 #[test]
-fn joint_decisions_need_both_halves() {
-    // {a*, b} to {b*, c}, a leading: neither a with c nor b with c is enough meanwhile.
+fn joint_consensus_needs_both_voter_sets() {
+    // {a*, b} to {b*, c} with a leading: a and c are not a quorum of the new set, but a and b are.
     for (helper, enough) in [(C, false), (B, true)] {
         let mut net = Net::led(&[A, B], &[C]);
         net.change(A, change(&[B, C], &[], 2)).unwrap();
@@ -345,12 +349,12 @@ fn joint_decisions_need_both_halves() {
 }
 
 #[test]
-fn only_learners_change_without_a_joint_step() {
+fn only_learner_changes_skip_joint_consensus() {
     let mut net = Net::led(&[A, B, C], &[]);
     net.add(D);
     net.change(A, change(&[A, B, C], &[D], 2)).unwrap();
     assert!(!net.at(A).membership().is_joint());
     net.settle();
     net.change(A, change(&[B, A, C], &[D], 3)).unwrap();
-    assert!(net.at(A).membership().is_joint(), "the tie-breaker alone is a joint change");
+    assert!(net.at(A).membership().is_joint(), "moving the tie-breaker requires joint consensus");
 }

@@ -1,10 +1,8 @@
-//! Tests of the consensus code, from small to large.
+//! Tests of the Raft implementation.
 //!
-//! `quorum` every quorum up to seven voters · `net` a small network of replicas with disks, pure and
-//! deterministic, that checks the safety properties after every step · `scenario` transcripts in
-//! `scenarios/*.txt` that a person can read and extend · the traps others fell into, one named test
-//! each, in `election`, `membership`, `storage` · `reads`, `transfer`, `flow` · `liveness` what must
-//! go on again · `explore` thousands of short random runs.
+//! Most run on `net`, a deterministic simulated network that checks the safety invariants after
+//! every step. `scenario` replays human-readable transcripts on it, and `explore` runs random
+//! schedules.
 
 mod apart;
 mod checks;

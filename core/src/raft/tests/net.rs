@@ -1,8 +1,8 @@
-//! A small network of replicas with disks: nothing happens unless a test says so.
+//! A deterministic network of Raft nodes with simulated disks, stepped explicitly by tests.
 //!
-//! Messages wait on wires (one queue a direction) until delivered or dropped; batches wait in front
-//! of disks until made durable; the clock moves when told. After every step [`Checks`] holds the
-//! safety properties against what happened.
+//! Messages queue per direction until they are delivered or dropped, batches queue until they are
+//! persisted, and time advances only on request. [`Checks`] verifies the safety invariants after
+//! every step.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -24,45 +24,45 @@ pub(super) const D: NodeId = NodeId(4);
 pub(super) const E: NodeId = NodeId(5);
 
 const LOG: LogId = LogId::CONFIGURATION;
-/// Between two heartbeats.
+/// Heartbeat interval.
 pub(super) const HEARTBEAT_MS: u64 = 100;
-/// The shortest election time-out.
+/// Minimum election timeout.
 pub(super) const ELECTION_MIN_MS: u64 = 300;
-/// The longest.
+/// Maximum election timeout.
 pub(super) const ELECTION_MAX_MS: u64 = 600;
 
-/// One node: a replica while it runs, and its disk always.
+/// One node: its disk, and its Raft instance while it is running.
 pub(super) struct Host {
     pub raft: Option<Raft>,
     pub disk: Recovered,
-    /// Handed out, not yet durable.
+    /// Batches that are not durable yet.
     pub writes: VecDeque<(Ticket, Vec<StorageOp>)>,
-    /// The entries that its state machine was given since it last started.
+    /// The entries applied since the last restart.
     pub applied: Vec<Entry>,
-    /// A hash of all that was ever applied: equal at one index everywhere.
+    /// A hash of all applied entries, equal on all nodes at the same index.
     pub state: u64,
-    /// The reads that may be served.
+    /// Confirmed reads, as token and read index.
     pub reads: Vec<(u64, Index)>,
-    /// Entries wanted from the disk.
+    /// Pending disk reads.
     pub wanted: VecDeque<LogRead>,
-    /// Entries that it turned out could not be read.
+    /// Indexes that the node reported as unreadable.
     pub unreadable: Vec<Index>,
     starts: u64,
 }
 
 impl Host {
-    /// Part of the log becomes unreadable: the next start finds out.
+    /// Marks the log as corrupt for the next restart.
     pub(super) fn damage(&mut self) {
-        assert!(self.raft.is_none(), "a running node has read its log");
+        assert!(self.raft.is_none(), "the node must be down");
         self.disk.logs.entry(LOG).or_default().damaged = true;
     }
 
-    /// What the disk holds of the log.
+    /// The durable log.
     pub(super) fn disk(&self) -> &RecoveredLog {
         &self.disk.logs[&LOG]
     }
 
-    /// The term of the entry at `index` on the disk; the snapshot's, if it is below that.
+    /// The term of the durable entry or snapshot at `index`.
     pub(super) fn durable_term(&self, index: Index) -> Option<Term> {
         let log = self.disk();
         if index <= log.snapshot.index {
@@ -73,26 +73,26 @@ impl Host {
     }
 }
 
-/// The network.
+/// The simulated network.
 pub(super) struct Net {
     pub now: Time,
     pub hosts: BTreeMap<NodeId, Host>,
     pub wires: BTreeMap<(NodeId, NodeId), VecDeque<Message>>,
-    /// Directions in which messages vanish.
+    /// Directions in which messages are dropped.
     pub cut: BTreeSet<(NodeId, NodeId)>,
     pub checks: Checks,
-    /// What happened, if it is recorded.
+    /// The transcript, if one is being recorded.
     pub transcript: Option<Vec<String>>,
-    /// How much at a time, for whoever starts from now on.
+    /// Limits for nodes that start from now on.
     pub limits: Limits,
-    /// Where the state is, for whoever starts from now on.
+    /// Snapshot mode for nodes that start from now on.
     pub content: Content,
-    /// Whoever lacks the content gets a copy from another at once.
+    /// Whether a node that needs a snapshot transfer gets one automatically.
     pub copies: bool,
     seed: u64,
 }
 
-/// A founding membership: the first of `voters` is the tie-breaker.
+/// An initial membership. The first voter is the tie-breaker.
 pub(super) fn membership(voters: &[NodeId], learners: &[NodeId]) -> Membership {
     Membership {
         incoming: half(voters),
@@ -102,12 +102,12 @@ pub(super) fn membership(voters: &[NodeId], learners: &[NodeId]) -> Membership {
     }
 }
 
-/// Voters that decide together; the first is the tie-breaker.
+/// A voter set. The first voter is the tie-breaker.
 pub(super) fn half(voters: &[NodeId]) -> Half {
     Half { voters: voters.iter().copied().collect(), tie_breaker: voters.first().copied() }
 }
 
-/// A change to `voters`, the first the tie-breaker.
+/// A membership change. The first voter is the tie-breaker.
 pub(super) fn change(voters: &[NodeId], learners: &[NodeId], version: u64) -> Change {
     Change {
         half: half(voters),
@@ -116,7 +116,7 @@ pub(super) fn change(voters: &[NodeId], learners: &[NodeId], version: u64) -> Ch
     }
 }
 
-/// What is newly committed: from memory, or else from the disk, where it must be.
+/// Takes the newly committed entries, from memory or else from disk.
 fn committed(raft: &mut Raft, disk: &Recovered) -> Vec<Entry> {
     if raft.settings.content == Content::InSnapshots {
         return std::iter::from_fn(|| raft.take_committed()).collect();
@@ -124,7 +124,7 @@ fn committed(raft: &mut Raft, disk: &Recovered) -> Vec<Entry> {
     let Some((first, last)) = raft.pass_committed() else { return Vec::new() };
     let on_disk = |index: u64| {
         let held = disk.logs[&LOG].entries.iter().find(|e| e.index.0 == index);
-        held.expect("what is not in memory is on the disk").clone()
+        held.expect("an entry that is not in memory must be on disk").clone()
     };
     let entry = |index| raft.entry(Index(index)).cloned().unwrap_or_else(|| on_disk(index));
     let entries: Vec<Entry> = (first.0..=last.0).map(entry).collect();
@@ -133,7 +133,7 @@ fn committed(raft: &mut Raft, disk: &Recovered) -> Vec<Entry> {
 }
 
 impl Net {
-    /// A network in which everybody's disk holds `first` as entry 1 of term 1.
+    /// A network in which every disk starts with `first` as entry 1 of term 1.
     pub(super) fn with_membership(first: Membership, seed: u64) -> Self {
         let mut net = Self {
             now: Time::from_millis(1000),
@@ -160,19 +160,19 @@ impl Net {
         net
     }
 
-    /// A network of `voters`, the first the tie-breaker.
+    /// A network without a leader. The first voter is the tie-breaker.
     pub(super) fn of(voters: &[NodeId]) -> Self {
         Self::with_membership(membership(voters, &[]), 1)
     }
 
-    /// A network of `voters`, the first the tie-breaker, and `learners`; the first voter leads.
+    /// A network in which the first voter is the leader and tie-breaker.
     pub(super) fn led(voters: &[NodeId], learners: &[NodeId]) -> Self {
         let mut net = Self::with_membership(membership(voters, learners), 1);
         net.elect(voters[0]);
         net
     }
 
-    /// A node with an empty disk.
+    /// Adds a node with an empty disk.
     pub(super) fn add(&mut self, node: NodeId) {
         self.place(node, Recovered::fresh(node));
     }
@@ -202,20 +202,20 @@ impl Net {
         &self.hosts[&node]
     }
 
-    /// A running replica.
+    /// The Raft instance of a running node.
     pub(super) fn at(&self, node: NodeId) -> &Raft {
-        self.host(node).raft.as_ref().expect("it runs")
+        self.host(node).raft.as_ref().expect("the node is running")
     }
 
     pub(super) fn is_up(&self, node: NodeId) -> bool {
         self.hosts.get(&node).is_some_and(|host| host.raft.is_some())
     }
 
-    /// Something happens to a replica; then all that it wants done is taken from it.
+    /// Runs `f` on a node, then flushes it and collects its outputs.
     pub(super) fn with<R>(&mut self, node: NodeId, f: impl FnOnce(&mut Raft, Time) -> R) -> R {
         let now = self.now;
-        let host = self.hosts.get_mut(&node).expect("it exists");
-        let raft = host.raft.as_mut().expect("it runs");
+        let host = self.hosts.get_mut(&node).expect("the node exists");
+        let raft = host.raft.as_mut().expect("the node is running");
         let before = self.transcript.is_some().then(|| show::Before::of(raft));
         let result = f(raft, now);
         raft.flush(now);
@@ -226,8 +226,8 @@ impl Net {
     fn drain(&mut self, node: NodeId, before: Option<show::Before>) {
         let now = self.now;
         let mut lines = Vec::new();
-        let host = self.hosts.get_mut(&node).expect("it exists");
-        let raft = host.raft.as_mut().expect("it runs");
+        let host = self.hosts.get_mut(&node).expect("the node exists");
+        let raft = host.raft.as_mut().expect("the node is running");
         if let Some(before) = &before {
             before.changes(raft, &mut lines);
         }
@@ -271,9 +271,9 @@ impl Net {
         committed: Vec<Entry>,
         mut lines: Option<&mut Vec<String>>,
     ) {
-        let host = self.hosts.get_mut(&node).expect("it exists");
+        let host = self.hosts.get_mut(&node).expect("the node exists");
         if let Some(snapshot) = restored {
-            let raft = host.raft.as_ref().expect("it runs");
+            let raft = host.raft.as_ref().expect("the node is running");
             host.state = match raft.settings.content {
                 Content::InSnapshots => Checks::state_of(&snapshot),
                 Content::Apart => self.checks.state_at(snapshot.index),
@@ -297,17 +297,17 @@ impl Net {
         }
     }
 
-    /// The clock moves; nobody's timer is looked at.
+    /// Advances the clock without firing timers.
     pub(super) fn pass(&mut self, ms: u64) {
         self.now = self.now + Duration::from_millis(ms);
     }
 
-    /// Whatever timer of `node` is due goes off.
+    /// Fires the node's due timers.
     pub(super) fn tick(&mut self, node: NodeId) {
         self.with(node, |raft, now| raft.tick(now));
     }
 
-    /// `node` has waited long enough for a leader.
+    /// Fires the node's election timeout.
     pub(super) fn timeout(&mut self, node: NodeId) {
         self.with(node, |raft, now| {
             raft.election = now;
@@ -315,7 +315,7 @@ impl Net {
         });
     }
 
-    /// The first message on a wire arrives. Returns whether there was one.
+    /// Delivers the oldest message from `from` to `to`. Returns whether there was one.
     pub(super) fn deliver(&mut self, from: NodeId, to: NodeId) -> bool {
         let Some(message) = self.wires.get_mut(&(from, to)).and_then(VecDeque::pop_front) else {
             return false;
@@ -324,39 +324,39 @@ impl Net {
         true
     }
 
-    /// All that is on a wire now arrives.
+    /// Delivers all messages currently queued from `from` to `to`.
     pub(super) fn deliver_all(&mut self, from: NodeId, to: NodeId) {
         for _ in 0..self.wires.get(&(from, to)).map_or(0, VecDeque::len) {
             self.deliver(from, to);
         }
     }
 
-    /// A message arrives that may be on no wire.
+    /// Delivers an arbitrary message, bypassing the queues.
     pub(super) fn inject(&mut self, from: NodeId, to: NodeId, message: Message) {
         if self.is_up(to) {
             self.with(to, |raft, now| raft.receive(now, from, message));
         }
     }
 
-    /// What is on a wire is lost, and neither end is told.
+    /// Silently drops the messages queued from `from` to `to`.
     pub(super) fn lose(&mut self, from: NodeId, to: NodeId) {
         self.wires.remove(&(from, to));
     }
 
-    /// All that is on any wire is lost.
+    /// Silently drops all queued messages.
     pub(super) fn lose_everything(&mut self) {
         self.wires.clear();
     }
 
-    /// The messages on a wire.
+    /// The messages queued from `from` to `to`.
     pub(super) fn wire(&self, from: NodeId, to: NodeId) -> Vec<Body> {
         let wire = self.wires.get(&(from, to)).into_iter().flatten();
         wire.map(|message| message.body.clone()).collect()
     }
 
-    /// The oldest batch of `node` becomes durable. Returns whether there was one.
+    /// Persists the node's oldest batch. Returns whether there was one.
     pub(super) fn persist(&mut self, node: NodeId) -> bool {
-        let host = self.hosts.get_mut(&node).expect("it exists");
+        let host = self.hosts.get_mut(&node).expect("the node exists");
         if host.raft.is_none() {
             return false;
         }
@@ -370,24 +370,24 @@ impl Net {
         true
     }
 
-    /// The oldest question of `node` for entries on the disk is answered. Returns whether there was
-    /// one.
+    /// Completes the node's oldest disk read. Returns whether there was one.
     pub(super) fn answer_read(&mut self, node: NodeId) -> bool {
-        let host = self.hosts.get_mut(&node).expect("it exists");
+        let host = self.hosts.get_mut(&node).expect("the node exists");
         let Some(read) = host.wanted.pop_front() else { return false };
         let entries = host.disk().read(read);
         self.with(node, |raft, now| raft.log_read(now, read.id, Ok(entries)));
         true
     }
 
-    /// It is answered that an entry cannot be read.
+    /// Fails the node's oldest disk read at `index`.
     pub(super) fn refuse_read(&mut self, node: NodeId, index: Index) {
         let read = self.hosts.get_mut(&node).and_then(|host| host.wanted.pop_front());
-        let id = read.expect("something is asked").id;
+        let id = read.expect("a read is pending").id;
         self.with(node, |raft, now| raft.log_read(now, id, Err(Unreadable { index })));
     }
 
-    /// Whoever lacks the content gets a copy from the node that is farthest. Whether one did.
+    /// If `node` needs a snapshot, installs one from the most advanced node. Returns whether it
+    /// did.
     pub(super) fn copy_to(&mut self, node: NodeId) -> bool {
         if !self.is_up(node) {
             return false;
@@ -400,20 +400,20 @@ impl Net {
         if index < wanted || index < self.at(node).snapshot().index {
             return false;
         }
-        let term = raft.term_at(index).expect("it is in the log");
+        let term = raft.term_at(index).expect("the entry is in the log");
         let membership = raft.membership_at(index).clone();
         let base = Snapshot { index, term, membership, data: Bytes::new() };
         self.with(node, |raft, _| raft.install_copy(Generation(2), base));
         true
     }
 
-    /// Everything that is written becomes durable and everything that is sent arrives, until
-    /// nothing is left to do. The clock stands still.
+    /// Persists batches and delivers messages until the network is idle. Does not advance the
+    /// clock.
     pub(super) fn settle(&mut self) {
         self.settle_but(&[]);
     }
 
-    /// As [`Net::settle`], but the disks of `stuck` are not served.
+    /// Like [`Net::settle`], but the disks of `stuck` make no progress.
     pub(super) fn settle_but(&mut self, stuck: &[NodeId]) {
         for _ in 0..10_000 {
             let mut quiet = true;
@@ -437,15 +437,15 @@ impl Net {
                 return;
             }
         }
-        panic!("the network does not come to rest");
+        panic!("the network never becomes idle");
     }
 
-    /// Time goes by as in life: timers go off when due, everything sent arrives.
+    /// Runs for `ms` milliseconds, firing timers, persisting batches and delivering messages.
     pub(super) fn run(&mut self, ms: u64) {
         self.run_but(ms, &[]);
     }
 
-    /// As [`Net::run`], but the disks of `stuck` are not served.
+    /// Like [`Net::run`], but the disks of `stuck` make no progress.
     pub(super) fn run_but(&mut self, ms: u64, stuck: &[NodeId]) {
         let end = self.now + Duration::from_millis(ms);
         while self.now < end {
@@ -460,7 +460,7 @@ impl Net {
         }
     }
 
-    /// As [`Net::run`], but what `lost` says of messages to and from `node` is lost.
+    /// Like [`Net::run`], but drops the messages to and from `node` that match `lost`.
     pub(super) fn run_but_lose(&mut self, ms: u64, node: NodeId, lost: impl Fn(&Body) -> bool) {
         let end = self.now + Duration::from_millis(ms);
         while self.now < end {
@@ -485,7 +485,7 @@ impl Net {
         }
     }
 
-    /// Messages from `from` to `to` vanish from now on, and those under way. Nobody is told.
+    /// Silently drops queued and future messages from `from` to `to`.
     pub(super) fn cut_one_way(&mut self, from: NodeId, to: NodeId) {
         self.cut.insert((from, to));
         self.lose(from, to);
@@ -496,7 +496,7 @@ impl Net {
         self.cut_one_way(other, one);
     }
 
-    /// Nothing reaches `node` and nothing leaves it.
+    /// Cuts all links of `node`.
     pub(super) fn isolate(&mut self, node: NodeId) {
         for other in self.nodes() {
             if other != node {
@@ -505,7 +505,7 @@ impl Net {
         }
     }
 
-    /// Every link works again, and both ends are told.
+    /// Restores all links and notifies both ends.
     pub(super) fn heal(&mut self) {
         let cut = std::mem::take(&mut self.cut);
         for (from, to) in cut {
@@ -515,9 +515,9 @@ impl Net {
         }
     }
 
-    /// The process dies. Of the operations not yet durable, the first `survive` are on the disk.
+    /// Crashes a node. The first `survive` of its pending operations reach the disk.
     pub(super) fn crash(&mut self, node: NodeId, survive: usize) {
-        let host = self.hosts.get_mut(&node).expect("it exists");
+        let host = self.hosts.get_mut(&node).expect("the node exists");
         host.raft = None;
         let ops = std::mem::take(&mut host.writes).into_iter().flat_map(|(_, ops)| ops);
         for op in ops.take(survive) {
@@ -528,12 +528,12 @@ impl Net {
         self.wires.retain(|(from, to), _| *from != node && *to != node);
     }
 
-    /// How many operations of `node` are not durable yet.
+    /// The number of operations on `node` that are not durable yet.
     pub(super) fn unwritten(&self, node: NodeId) -> usize {
         self.host(node).writes.iter().map(|(_, ops)| ops.len()).sum()
     }
 
-    /// The process starts on what its disk holds.
+    /// Starts a node from its disk.
     pub(super) fn restart(&mut self, node: NodeId) {
         let settings = Settings {
             limits: self.limits,
@@ -544,7 +544,7 @@ impl Net {
             election_min: Duration::from_millis(ELECTION_MIN_MS),
             election_max: Duration::from_millis(ELECTION_MAX_MS),
         };
-        let host = self.hosts.get_mut(&node).expect("it exists");
+        let host = self.hosts.get_mut(&node).expect("the node exists");
         host.starts += 1;
         host.applied.clear();
         host.reads.clear();
@@ -560,7 +560,7 @@ impl Net {
         self.with(node, |_, _| ());
     }
 
-    /// The whole cluster stops and starts again with what is durable.
+    /// Crashes and restarts every node, losing all pending operations.
     pub(super) fn restart_all(&mut self) {
         for node in self.nodes() {
             self.crash(node, 0);
@@ -570,15 +570,15 @@ impl Net {
         }
     }
 
-    /// `node` is elected and its first entry is committed everywhere it can be.
+    /// Elects `node` and commits its first entry on all reachable nodes.
     pub(super) fn elect(&mut self, node: NodeId) {
         self.pass(2 * ELECTION_MAX_MS);
         self.timeout(node);
         self.settle();
-        assert!(self.at(node).is_settled_leader(), "{} leads", show::name(node));
+        assert!(self.at(node).is_settled_leader(), "{} was not elected", show::name(node));
     }
 
-    /// `node` proposes `text`.
+    /// Proposes `text` on `node`.
     pub(super) fn propose(&mut self, node: NodeId, text: &str) -> Result<Index, ProposeError> {
         let data = Bytes::copy_from_slice(text.as_bytes());
         self.with(node, |raft, _| raft.propose(data)).map(|(index, _)| index)
@@ -588,7 +588,7 @@ impl Net {
         self.with(node, |raft, now| raft.change(now, change))
     }
 
-    /// `node` replaces what it has applied by a snapshot.
+    /// Compacts the node's log up to its applied index.
     pub(super) fn compact(&mut self, node: NodeId) {
         let state = self.host(node).state;
         self.with(node, |raft, _| match raft.settings.content {
@@ -597,14 +597,14 @@ impl Net {
         });
     }
 
-    /// Who leads, in the highest term in which anybody does.
+    /// The leader with the highest term, if any.
     pub(super) fn leader(&self) -> Option<NodeId> {
         let rafts = self.hosts.iter().filter_map(|(id, h)| h.raft.as_ref().map(|r| (*id, r)));
         let leading = rafts.filter(|(_, raft)| raft.is_leader());
         leading.max_by_key(|(_, raft)| raft.term()).map(|(id, _)| id)
     }
 
-    /// The texts that the state machine of `node` was given since it started.
+    /// The proposals that `node` has applied since its last restart.
     pub(super) fn texts(&self, node: NodeId) -> Vec<String> {
         let data = self.host(node).applied.iter().filter_map(|e| match &e.payload {
             Payload::Data(data) => Some(String::from_utf8_lossy(data).into_owned()),
@@ -613,7 +613,7 @@ impl Net {
         data.collect()
     }
 
-    /// How many nodes are on disk with the entry at `index` of `term`.
+    /// The number of nodes that have durably stored the entry (`index`, `term`).
     pub(super) fn copies(&self, index: Index, term: Term) -> usize {
         self.hosts.values().filter(|h| h.durable_term(index) == Some(term)).count()
     }

@@ -1,4 +1,5 @@
-//! Every quorum up to seven voters, with every tie-breaker and with none.
+//! Exhaustive tests of the quorum rule for up to seven voters, with every tie-breaker and with
+//! none.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +7,7 @@ use proptest::prelude::*;
 
 use super::super::{ConfigVersion, Half, Index, Membership, NodeId, Quorum};
 
-/// The voters at the one-bits of `bits`.
+/// The nodes selected by the bit mask `bits`.
 fn nodes(bits: u8) -> BTreeSet<NodeId> {
     (0..8).filter(|i| bits & (1 << i) != 0).map(|i| NodeId(i + 1)).collect()
 }
@@ -15,7 +16,7 @@ fn bit(node: NodeId) -> u8 {
     1 << (node.0 - 1)
 }
 
-/// Every half whose voters are at one-bits of `universe`, with every tie-breaker and none.
+/// Every non-empty voter set within the bit mask `universe`, with every tie-breaker and with none.
 fn halves(universe: u8) -> Vec<Half> {
     let mut all = Vec::new();
     for bits in (1..=u8::MAX >> 1).filter(|bits| bits & !universe == 0) {
@@ -44,13 +45,13 @@ fn joint_met(membership: &Membership, bits: u8) -> bool {
     Quorum::of(membership).is_met(|node| bits & bit(node) != 0)
 }
 
-/// For each set of nodes, whether it is a quorum: bit `s` for the set `s`.
+/// A truth table: bit `s` is set if the node set with mask `s` is a quorum.
 fn table(half: &Half) -> u128 {
     (0..128).filter(|s| met(half, *s)).fold(0, |table, s| table | 1 << s)
 }
 
 #[test]
-fn a_quorum_is_a_majority_or_half_with_the_tie_breaker_at_every_size_up_to_seven() {
+fn quorum_is_a_majority_or_half_with_the_tie_breaker() {
     for half in halves(0x7f) {
         let size = half.voters.len();
         for bits in 0..128 {
@@ -66,14 +67,14 @@ fn a_quorum_is_a_majority_or_half_with_the_tie_breaker_at_every_size_up_to_seven
 fn any_two_quorums_of_one_membership_intersect() {
     for half in halves(0x7f) {
         for one in (0..128).filter(|s| met(&half, *s)) {
-            // A quorum that does not meet it would lie in its complement.
+            // A disjoint quorum would be a subset of the complement.
             assert!(!met(&half, !one & 0x7f), "{half:?}: {one:b} and its complement");
         }
     }
 }
 
 #[test]
-fn more_agreement_never_unmakes_a_quorum() {
+fn superset_of_a_quorum_is_a_quorum() {
     for half in halves(0x7f) {
         for (bits, one_more) in (0..128).flat_map(|s| (0..7).map(move |i| (s, s | 1 << i))) {
             assert!(!met(&half, bits) || met(&half, one_more), "{half:?}: {bits:b}, {one_more:b}");
@@ -82,7 +83,7 @@ fn more_agreement_never_unmakes_a_quorum() {
 }
 
 #[test]
-fn a_joint_quorum_is_a_quorum_of_both_halves() {
+fn joint_quorum_is_a_quorum_of_both_sets() {
     let halves = halves(0x1f);
     for old in &halves {
         for new in &halves {
@@ -96,37 +97,42 @@ fn a_joint_quorum_is_a_quorum_of_both_halves() {
 }
 
 #[test]
-fn quorums_of_adjacent_memberships_intersect_through_the_joint_step_up_to_seven_voters() {
-    // A joint quorum is a quorum of both halves (shown above), so its table is their conjunction.
+fn joint_quorums_intersect_old_and_new_quorums() {
+    // A joint quorum is a quorum of both sets, as tested above, so its table is their conjunction.
     let tables: Vec<u128> = halves(0x7f).iter().map(table).collect();
     for old in &tables {
         for new in &tables {
             let joint = old & new;
-            assert_ne!(joint, 0, "all of them together are a joint quorum");
-            // The complement of set s is set 127 - s: reversed bits are the complements' table.
+            assert_ne!(joint, 0, "all nodes together must be a joint quorum");
+            // The complement of set `s` is set `127 - s`, so reversing the bits gives the
+            // complements' table.
             let met_in_old = joint & old.reverse_bits();
             let met_in_new = joint & new.reverse_bits();
-            assert_eq!((met_in_old, met_in_new), (0, 0), "a joint quorum misses one of a half");
+            assert_eq!(
+                (met_in_old, met_in_new),
+                (0, 0),
+                "a joint quorum is disjoint from an old or new quorum"
+            );
         }
     }
 }
 
 #[test]
-fn a_single_step_change_would_be_unsafe() {
-    // {t, b} -> {t, b, c}: t alone decides in the old, b and c in the new one.
+fn single_step_change_would_be_unsafe() {
+    // {t, b} -> {t, b, c}: t alone is a quorum of the old set, and b with c of the new one.
     let (t, b, c) = (NodeId(1), NodeId(2), NodeId(3));
     let old = Half { voters: BTreeSet::from([t, b]), tie_breaker: Some(t) };
     let new = Half { voters: BTreeSet::from([t, b, c]), tie_breaker: Some(t) };
     assert!(Quorum::of_half(&old).is_met(|n| n == t));
     assert!(Quorum::of_half(&new).is_met(|n| n == b || n == c));
-    // And through the joint step neither can decide.
+    // Under joint consensus neither is a quorum.
     let joint = joint(&old, &new);
     assert!(!Quorum::of(&joint).is_met(|n| n == t));
     assert!(!Quorum::of(&joint).is_met(|n| n == b || n == c));
 }
 
 #[test]
-fn with_a_tie_breaker_every_growth_of_an_even_half_by_one_has_two_disjoint_quorums() {
+fn adding_one_voter_to_an_even_set_with_tie_breaker_allows_disjoint_quorums() {
     let mut found = 0;
     for old in halves(0x3f).iter().filter(|h| h.voters.len() % 2 == 0) {
         let Some(tie) = old.tie_breaker else { continue };
@@ -139,18 +145,23 @@ fn with_a_tie_breaker_every_growth_of_an_even_half_by_one_has_two_disjoint_quoru
         assert!(disjoint.is_some(), "{old:?} -> {new:?}");
         found += 1;
     }
-    // And without one, none has: which is why the paper may change one server at a time.
+    // Without a tie-breaker this never happens, which is why Raft normally allows single-server
+    // changes.
     for old in halves(0x3f).iter().filter(|h| h.tie_breaker.is_none()) {
         let mut voters = old.voters.clone();
         voters.insert(NodeId(7));
         let new = Half { voters, tie_breaker: None };
         assert!((0..128).all(|s| !met(old, s) || !met(&new, 0x7f & !s)), "{old:?} -> {new:?}");
     }
-    assert_eq!(found, 15 * 2 + 15 * 4 + 6, "every pair, every four and every six of six");
+    assert_eq!(
+        found,
+        15 * 2 + 15 * 4 + 6,
+        "all sets of two, four and six out of six nodes, with each tie-breaker"
+    );
 }
 
 #[test]
-fn a_tie_breaker_changes_nothing_at_odd_sizes() {
+fn tie_breaker_has_no_effect_at_odd_sizes() {
     for half in halves(0x7f).iter().filter(|h| h.voters.len() % 2 == 1) {
         let plain = Half { tie_breaker: None, ..half.clone() };
         assert_eq!(table(half), table(&plain), "{half:?}");
@@ -158,7 +169,7 @@ fn a_tie_breaker_changes_nothing_at_odd_sizes() {
 }
 
 #[test]
-fn without_voters_nothing_is_enough() {
+fn empty_voter_set_has_no_quorum() {
     assert!(!Quorum::of_half(&Half::default()).is_met(|_| true));
     assert_eq!(Quorum::of(&Membership::default()).index(|_| Index(9)), Index::ZERO);
     let to_nobody = joint(&Half { voters: nodes(1), tie_breaker: None }, &Half::default());
@@ -166,7 +177,7 @@ fn without_voters_nothing_is_enough() {
 }
 
 #[test]
-fn a_learner_counts_for_nothing() {
+fn learners_do_not_count() {
     let mut membership = joint(&halves(0x3)[0], &halves(0x3)[0]);
     membership.learners = nodes(0x7c);
     for bits in 0..128 {
@@ -176,18 +187,18 @@ fn a_learner_counts_for_nothing() {
 }
 
 #[test]
-fn a_vote_is_lost_exactly_when_those_who_may_still_agree_are_not_enough() {
+fn vote_is_lost_exactly_when_the_remaining_voters_are_no_quorum() {
     for half in halves(0x1f) {
         for refuse in 0..32 {
             let lost = Quorum::of_half(&half).is_lost(|n| refuse & bit(n) != 0);
-            // Whoever has not refused may still agree, in any combination.
+            // Any combination of the nodes that have not refused may still agree.
             let winnable = (0..32).any(|agree| agree & refuse == 0 && met(&half, agree));
             assert_eq!(lost, !winnable, "{half:?} when {refuse:b} refuse");
         }
     }
 }
 
-/// The highest index that a quorum holds, by trying each.
+/// Finds the highest index stored on a quorum by trying each one.
 fn brute_force(enough: impl Fn(u8) -> bool, held: &[u64]) -> Index {
     let holders = |index: u64| {
         (0..held.len()).filter(|i| held[*i] >= index).fold(0_u8, |bits, i| bits | 1 << i)
@@ -201,7 +212,7 @@ fn index_of(quorum: Quorum<'_>, held: &[u64]) -> Index {
 }
 
 #[test]
-fn the_index_a_quorum_holds_agrees_with_brute_force() {
+fn quorum_index_matches_brute_force() {
     for half in halves(0x1f) {
         for number in 0..4_u64.pow(5) {
             let held: Vec<u64> = (0..5).map(|i| number / 4_u64.pow(i) % 4).collect();
@@ -221,7 +232,7 @@ fn any_half() -> impl Strategy<Value = Half> {
 
 proptest! {
     #[test]
-    fn the_joint_index_is_the_lower_of_both_halves(
+    fn joint_index_is_the_minimum_of_both_sets(
         old in any_half(),
         new in any_half(),
         held in prop::collection::vec(0_u64..12, 7),
@@ -235,7 +246,7 @@ proptest! {
     }
 
     #[test]
-    fn a_joint_quorum_of_seven_is_a_quorum_of_both_halves(
+    fn joint_quorum_of_seven_is_a_quorum_of_both_sets(
         old in any_half(),
         new in any_half(),
         bits in 0_u8..128,

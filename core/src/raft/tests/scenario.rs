@@ -1,32 +1,34 @@
-//! Transcripts: `scenarios/*.txt`, to be read from top to bottom by a person.
+//! Replays the human-readable transcripts in `scenarios/*.txt`.
 //!
-//! A line that begins with `>` is a command, a line that begins with `#` or is empty is for the
-//! reader, and every other line is what happened because of the command above it. Nodes are letters;
-//! the tie-breaker carries a star. Commands:
+//! A line that starts with `>` is a command, and one that starts with `#` is a comment. Every other
+//! non-empty line is expected output of the preceding command. Nodes are named by letters, and a
+//! star marks the tie-breaker. The commands are:
 //!
 //! ```text
-//! cluster a* b c learners d     everybody's disk holds this membership as entry 1 of term 1
-//! new e                         a node with an empty disk
-//! timeout a                     a has waited long enough for a leader
-//! pass 700 | tick a             the clock moves (ms), nothing else does | a looks at its timers
-//! run 1000                      time goes by as in life; shown is only where it leads to
-//! deliver a b [2]               the first (2) messages from a to b arrive
-//! settle [but a]                all writes become durable (but a's), all messages arrive
-//! persist a                     a's oldest batch becomes durable
-//! lose a b                      what is under way from a to b is lost
-//! cut a b | isolate a | heal    no link | no link at all | every link again, both ends know
-//! linkdown a b                  a is told that its link to b is gone
-//! crash a [2] | restart a       the process dies, (2) writes under way survive | it starts again
-//! damage a                      (while down) part of a's log becomes unreadable
-//! propose a text                a is asked to append `text`
-//! change a v2 a* b learners d   a is asked to change the membership to configuration version 2
-//! transfer a b | read a 7       a is asked to hand over to b | to serve read number 7
-//! compact a                     a replaces what it has applied by a snapshot
-//! show [a] | log a | disk a     where everybody (a) stands | a's log | what a's disk holds
+//! cluster a* b c learners d     start all nodes with this membership as entry 1 of term 1
+//! new e                         add a node with an empty disk
+//! timeout a                     fire a's election timeout
+//! pass 700                      advance the clock (ms) without firing timers
+//! tick a                        fire a's due timers
+//! run 1000                      run normally (ms) and show only the final state
+//! deliver a b [2]               deliver the first (2) messages from a to b
+//! settle [but a]                persist all writes (except a's) and deliver all messages
+//! persist a                     persist a's oldest batch
+//! lose a b                      drop the messages in flight from a to b
+//! cut a b | isolate a | heal    cut one link | cut all of a's links | restore all links
+//! linkdown a b                  notify a that its link to b has closed
+//! crash a [2] | restart a       crash a, keeping (2) pending writes | restart a
+//! damage a                      corrupt a's log while it is down
+//! propose a text                propose `text` on a
+//! change a v2 a* b learners d   request a membership change for configuration version 2 on a
+//! transfer a b                  transfer leadership from a to b
+//! read a 7                      request a read index with token 7 on a
+//! compact a                     compact a's log up to its applied index
+//! show [a] | log a | disk a     print the state of all nodes (or a) | a's log | a's disk
 //! ```
 //!
-//! To rewrite the files from what happens: `QUORATE_UPDATE_SCENARIOS=1 cargo test -p quorate-core
-//! scenario`, and then read the difference.
+//! To regenerate the expected output, run `QUORATE_UPDATE_SCENARIOS=1 cargo test -p quorate-core
+//! scenario` and review the diff.
 
 use super::super::*;
 use super::net::{Net, change, membership};
@@ -42,7 +44,7 @@ fn node(word: &str) -> NodeId {
     NodeId(u128::from(letter - b'a') + 1)
 }
 
-/// `a* b c learners d`: the voters, the starred one first, and the learners.
+/// Parses `a* b c learners d` into voters, learners and tie-breaker.
 fn members(words: &[&str]) -> (Vec<NodeId>, Vec<NodeId>, Option<NodeId>) {
     let mut parts = words.split(|word| *word == "learners");
     let voters = parts.next().unwrap_or_default();
@@ -165,14 +167,14 @@ impl Player {
             "pass" => net.pass(words[0].parse().expect("milliseconds")),
             "deliver" => {
                 for _ in 0..number(2).unwrap_or(1) {
-                    assert!(net.deliver(at(0), at(1)), "nothing is under way: {words:?}");
+                    assert!(net.deliver(at(0), at(1)), "no message is in flight: {words:?}");
                 }
             }
             "settle" => {
                 let stuck: Vec<NodeId> = words.iter().skip(1).map(|w| node(w)).collect();
                 net.settle_but(&stuck);
             }
-            "persist" => assert!(net.persist(at(0)), "nothing is being written: {words:?}"),
+            "persist" => assert!(net.persist(at(0)), "no write is pending: {words:?}"),
             "lose" => net.lose(at(0), at(1)),
             "cut" => net.cut(at(0), at(1)),
             "isolate" => net.isolate(at(0)),
@@ -180,7 +182,7 @@ impl Player {
             "linkdown" => net.with(at(0), |raft, now| raft.link_lost(now, at(1))),
             "crash" => net.crash(at(0), number(1).unwrap_or(0)),
             "restart" => net.restart(at(0)),
-            "damage" => net.hosts.get_mut(&at(0)).expect("it exists").damage(),
+            "damage" => net.hosts.get_mut(&at(0)).expect("the node exists").damage(),
             "compact" => net.compact(at(0)),
             _ => panic!("no such command: {verb} {words:?}"),
         }
@@ -189,7 +191,7 @@ impl Player {
 
     fn reads(&mut self) {
         for id in self.net.nodes() {
-            let host = self.net.hosts.get_mut(&id).expect("it exists");
+            let host = self.net.hosts.get_mut(&id).expect("the node exists");
             for (token, index) in std::mem::take(&mut host.reads) {
                 let line = format!("{} may serve read {token} at {index}", show::name(id));
                 self.net.transcript.get_or_insert_default().push(line);
@@ -198,7 +200,7 @@ impl Player {
     }
 }
 
-/// Plays a transcript and writes it anew.
+/// Runs a transcript's commands and returns it with the actual output.
 fn play(text: &str) -> String {
     let net = Net::with_membership(membership(&[NodeId(1)], &[]), 1);
     let mut player = Player { net, out: Vec::new() };
@@ -210,11 +212,11 @@ fn play(text: &str) -> String {
             player.say(line.to_owned());
         }
     }
-    assert!(player.net.checks.reigns() > 0, "a scenario in which nobody ever led shows nothing");
+    assert!(player.net.checks.reigns() > 0, "a scenario must elect at least one leader");
     player.out.join("\n") + "\n"
 }
 
-#[expect(clippy::disallowed_methods, reason = "a test's own switch; core never reads it")]
+#[expect(clippy::disallowed_methods, reason = "only tests read this environment variable")]
 fn updating() -> bool {
     std::env::var("QUORATE_UPDATE_SCENARIOS").is_ok()
 }
@@ -231,7 +233,7 @@ fn check(name: &str, text: &str) {
     }
     let lines = played.lines().zip(text.lines()).enumerate();
     let (at, (now, written)) = lines.into_iter().find(|(_, (a, b))| a != b).unwrap_or_default();
-    panic!("{name}.txt, line {}:\nwritten: {written}\nhappens: {now}\n\n{played}", at + 1);
+    panic!("{name}.txt, line {}:\nexpected: {written}\nactual:   {now}\n\n{played}", at + 1);
 }
 
 macro_rules! scenarios {

@@ -1,8 +1,8 @@
-//! Replicas, messages and batches as text, for transcripts and for failed assertions.
+//! Formats nodes, messages and batches for transcripts and assertion messages.
 
 use super::super::*;
 
-/// Nodes go by letters: a is 1.
+/// A node's letter: node 1 is `a`.
 pub(super) fn name(node: NodeId) -> char {
     let letter = u8::try_from(node.0).ok().and_then(|n| n.checked_sub(1));
     letter.filter(|l| *l < 26).map_or('?', |l| char::from(b'a' + l))
@@ -20,7 +20,7 @@ fn half(half: &Half) -> String {
     format!("{{{}}}", voters.collect::<Vec<_>>().join(" "))
 }
 
-/// `{a* b}`: voters, the tie-breaker with a star. Joint: `{a* b} to {a* b c}`.
+/// Formats a membership as `{a* b}`, with a star on the tie-breaker, or `joint {a* b} to {a* b c}`.
 pub(super) fn membership(membership: &Membership) -> String {
     let mut text = half(&membership.incoming);
     if let Some(outgoing) = &membership.outgoing {
@@ -32,7 +32,7 @@ pub(super) fn membership(membership: &Membership) -> String {
     text
 }
 
-/// `4/2 "x"`: entry 4 of term 2.
+/// Formats entry 4 of term 2 as `4/2 "x"`.
 pub(super) fn entry(entry: &Entry) -> String {
     let payload = match &entry.payload {
         Payload::Empty => "empty".to_owned(),
@@ -83,14 +83,14 @@ fn snapshot(snapshot: &Snapshot) -> String {
     format!("snapshot {index}/{term} {}", membership(m))
 }
 
-/// A message that leaves.
+/// Formats a sent message.
 pub(super) fn sent(from: NodeId, to: NodeId, message: &Message, lost: bool) -> String {
     let lost = if lost { "   (lost: no link)" } else { "" };
     let (from, to) = (name(from), name(to));
     format!("{from} -> {to} [term {}] {}{lost}", message.term, body(&message.body))
 }
 
-/// A batch that is handed to the disk.
+/// Formats a batch of storage operations.
 pub(super) fn batch(node: NodeId, ticket: Ticket, ops: &[StorageOp]) -> String {
     let ops = ops.iter().map(|op| match op {
         StorageOp::HardState { state, .. } => {
@@ -116,7 +116,7 @@ fn role(role: Role) -> &'static str {
     }
 }
 
-/// One line on where a replica stands.
+/// Formats a node's state in one line.
 pub(super) fn state(node: NodeId, raft: &Raft) -> String {
     let follows = match raft.leader() {
         Some(leader) if leader != node => format!(" of {}", name(leader)),
@@ -135,7 +135,7 @@ pub(super) fn state(node: NodeId, raft: &Raft) -> String {
     )
 }
 
-/// What a transcript compares with after a step.
+/// A node's state before a step, for reporting what the step changed.
 pub(super) struct Before {
     role: Role,
     term: Term,
@@ -153,7 +153,7 @@ impl Before {
         }
     }
 
-    /// What became of role, term and membership.
+    /// Reports changes of role, term and membership.
     pub(super) fn changes(&self, raft: &Raft, lines: &mut Vec<String>) {
         let who = name(raft.settings.node);
         if self.term != raft.term() || self.role != raft.role() {
@@ -164,7 +164,7 @@ impl Before {
         }
     }
 
-    /// Messages that are held back since.
+    /// Reports messages that are newly held back.
     pub(super) fn held(&self, raft: &Raft, lines: &mut Vec<String>) {
         for (to, message, until) in raft.outbox.held() {
             if !self.held.iter().any(|(t, m)| *t == to && m == message) {

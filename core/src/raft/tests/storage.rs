@@ -1,13 +1,13 @@
-//! Disks: what must be durable before what, and what a crash may leave.
+//! Durability tests: write ordering, slow disks and crash recovery.
 
 use super::super::*;
 use super::net::*;
 use crate::marks::reaches;
 
 #[test]
-fn a_slow_disk_does_not_make_a_follower_silent() {
-    // The commit index rides along with entries, but nobody waits for it: answers to heartbeats do
-    // not rest on it, or two slow disks of three would depose the leader.
+fn follower_with_a_slow_disk_still_answers_heartbeats() {
+    // The commit index is persisted with entries, but heartbeat replies do not wait for it.
+    // Otherwise two slow disks out of three would depose the leader.
     let mut net = Net::led(&[A, B, C], &[]);
     let term = net.at(A).term();
     for number in 0..5 {
@@ -22,31 +22,31 @@ fn a_slow_disk_does_not_make_a_follower_silent() {
 }
 
 #[test]
-fn what_waits_for_a_disk_that_hangs_has_a_bound() {
+fn held_messages_are_bounded_when_a_disk_hangs() {
     let mut net = Net::led(&[A, B, C, D, E], &[]);
-    // b comes to another term, and never gets that written.
+    // Node b enters a new term but never persists it.
     net.isolate(A);
     net.run_but(5_000, &[B]);
     assert!(net.unwritten(B) > 0);
     let before = net.at(B).outbox.held().count();
     net.run_but(60_000, &[B]);
     let after = net.at(B).outbox.held().count();
-    assert!(after <= before + 5, "{before} messages wait, a minute later {after}");
+    assert!(after <= before + 5, "held messages grew from {before} to {after} in a minute");
 }
 
 #[test]
-fn what_is_sent_again_to_a_disk_that_hangs_is_acknowledged_once() {
+fn held_acks_are_deduplicated_when_a_disk_hangs() {
     let mut net = Net::led(&[A, B, C], &[]);
     net.propose(A, "x").unwrap();
     net.run_but(120_000, &[B]);
     assert!(net.unwritten(B) > 0);
     let held = net.at(B).outbox.held().count();
-    assert!(held <= outbox::HELD_MANY + 5, "{held} messages wait");
+    assert!(held <= outbox::HELD_MANY + 5, "{held} messages are held");
 }
 
 #[test]
-fn a_completion_of_an_older_term_counts_for_nothing() {
-    // a could elect itself, once its vote is durable. What completes first is older.
+fn write_from_an_older_term_does_not_count_as_a_vote() {
+    // Node a can elect itself once its vote is durable, but an older write completes first.
     let mut net = Net::of(&[A, B]);
     net.with(A, |raft, now| raft.adopt(now, Term(4)));
     net.timeout(A);
@@ -59,9 +59,9 @@ fn a_completion_of_an_older_term_counts_for_nothing() {
 }
 
 #[test]
-fn a_completion_of_an_older_term_does_not_make_entries_durable_that_were_cut_off() {
-    // a leads in term 2 and writes entries 3 to 5, slowly. b is elected and cuts them off, and a
-    // takes over again, with fewer entries, while the old batches are still on their way.
+fn write_from_an_older_term_does_not_mark_truncated_entries_durable() {
+    // Node a leads in term 2 and slowly persists entries 3 to 5. Node b is elected and truncates
+    // them while a's old batches are still in flight.
     let mut net = Net::led(&[A, B, C], &[]);
     net.isolate(A);
     for text in ["3", "4", "5"] {
@@ -73,26 +73,26 @@ fn a_completion_of_an_older_term_does_not_make_entries_durable_that_were_cut_off
     net.heal();
     net.settle_but(&[A]);
     assert_eq!(net.at(A).last_index(), Index(3));
-    assert!(net.unwritten(A) >= 4, "nothing of it is durable");
+    assert!(net.unwritten(A) >= 4, "none of the writes is durable yet");
     assert!(net.wire(A, B).is_empty());
     while net.persist(A) {
-        // Each completion releases what rests on it, and the checks hold it against the disk.
+        // Each completion releases held messages, which the invariant checks compare with the disk.
     }
     net.settle();
     assert_eq!(net.copies(Index(3), net.at(B).term()), 3);
 }
 
 #[test]
-fn a_leader_counts_its_own_copy_only_when_it_is_durable() {
+fn leader_counts_itself_only_when_durable() {
     let mut net = Net::led(&[A, B, C], &[]);
     let index = net.propose(A, "x").unwrap();
     net.deliver_all(A, B);
     net.persist(B);
     net.deliver_all(B, A);
-    assert!(net.at(A).commit() < index, "one of three disks holds it");
+    assert!(net.at(A).commit() < index, "only one of three disks has the entry");
     net.persist(A);
     assert_eq!(net.at(A).commit(), index);
-    // And two others are enough without it.
+    // Two followers are a quorum without the leader.
     let index = net.propose(A, "y").unwrap();
     net.settle_but(&[A]);
     assert_eq!(net.at(A).commit(), index);
@@ -100,9 +100,10 @@ fn a_leader_counts_its_own_copy_only_when_it_is_durable() {
 }
 
 #[test]
-fn an_entry_of_an_old_term_is_not_committed_by_counting_copies() {
+fn entry_from_an_old_term_is_not_committed_by_counting() {
     reaches!(EarlierTermHeld);
-    // Figure 8 of the Raft paper. Entry 3 of term 2 reaches b alone; it fills a message by itself.
+    // Figure 8 of the Raft paper. Entry 3 of term 2 reaches only b, and is large enough to be sent
+    // alone.
     let mut net = Net::led(&[A, B, C, D, E], &[]);
     net.isolate(A);
     net.cut.remove(&(A, B));
@@ -113,7 +114,7 @@ fn an_entry_of_an_old_term_is_not_committed_by_counting_copies() {
     net.persist(B);
     net.crash(A, 0);
     net.crash(B, 0);
-    // e leads in term 3 with another entry 3, which nobody else gets.
+    // Node e leads in term 3 with a different entry 3, which it does not replicate.
     net.pass(1000);
     net.timeout(E);
     for _ in 0..20 {
@@ -129,14 +130,14 @@ fn an_entry_of_an_old_term_is_not_committed_by_counting_copies() {
     net.persist(E);
     net.crash(E, 0);
     net.lose_everything();
-    // b leads in term 4 and brings the old entry to c and d, and its own to nobody.
+    // Node b leads in term 4 and replicates the old entry to c and d, but not its own.
     net.restart(B);
     net.cut.clear();
     net.pass(1000);
     net.timeout(B);
     net.deliver_all(B, C);
     net.deliver_all(C, B);
-    assert_eq!(net.at(B).term(), Term(3), "it hears of the term first");
+    assert_eq!(net.at(B).term(), Term(3), "b first learns of term 3");
     net.timeout(B);
     let old = (Index(3), Term(2));
     for _ in 0..20 {
@@ -157,8 +158,12 @@ fn an_entry_of_an_old_term_is_not_committed_by_counting_copies() {
         net.lose(B, node);
         assert_eq!(net.at(B).matched(node), Some(old.0));
     }
-    assert_eq!(net.at(B).commit(), Index(2), "on four of five disks, and not committed");
-    // For e may still be elected, and cuts it off.
+    assert_eq!(
+        net.at(B).commit(),
+        Index(2),
+        "the entry is on four of five disks but must not commit"
+    );
+    // Node e can still be elected, and overwrites the entry.
     net.crash(B, 0);
     net.lose_everything();
     net.restart(E);
@@ -168,9 +173,9 @@ fn an_entry_of_an_old_term_is_not_committed_by_counting_copies() {
 }
 
 #[test]
-fn what_was_held_back_in_a_term_is_dropped_with_it() {
-    // Entry 3 of term 2 and what cuts it off come before the disk is asked once. When both are
-    // durable, the acknowledgement of the first must not leave: it would be a lie by then.
+fn held_messages_are_dropped_when_the_term_changes() {
+    // Entry 3 of term 2 and its replacement arrive before the first write. The first
+    // acknowledgement must never be sent, because it is false by the time both are durable.
     let mut net = Net::led(&[A, B, C], &[]);
     let append = |term, text: &str| {
         let payload = Payload::Data(Bytes::copy_from_slice(text.as_bytes()));
@@ -189,10 +194,10 @@ fn what_was_held_back_in_a_term_is_dropped_with_it() {
 }
 
 #[test]
-fn a_node_recovers_from_every_prefix_of_what_it_was_writing() {
+fn node_recovers_from_every_prefix_of_its_pending_writes() {
     let history = || {
-        // Entries 3 and 4 of term 2 reach c alone; b and d lead on; c sees them cut off, gets a
-        // snapshot, more entries, a membership. None of it is durable.
+        // Entries 3 and 4 of term 2 reach only c. Under the new leader b, node c truncates them and
+        // receives a snapshot, more entries and a membership. None of this is durable on c.
         let mut net = Net::led(&[A, B, C, D, E], &[]);
         net.isolate(A);
         net.cut.remove(&(A, C));
@@ -223,7 +228,7 @@ fn a_node_recovers_from_every_prefix_of_what_it_was_writing() {
         net
     };
     let writes = history().unwritten(C);
-    assert!(writes >= 8, "cut off, term, instead, snapshot, commits, compaction: {writes}");
+    assert!(writes >= 8, "too few pending writes to cover all cases: {writes}");
     for survive in 0..=writes {
         let mut net = history();
         let state = net.host(B).state;
@@ -234,13 +239,13 @@ fn a_node_recovers_from_every_prefix_of_what_it_was_writing() {
         let leader = net.leader().expect("a leader");
         assert_eq!(net.at(C).commit(), net.at(leader).commit(), "after {survive} of {writes}");
         assert_eq!(net.host(C).state, net.host(leader).state);
-        assert!(net.checks.was_applied(state), "nothing committed is lost");
+        assert!(net.checks.was_applied(state), "a committed entry was lost");
         assert!(net.at(C).membership().learners.contains(&A));
     }
 }
 
 #[test]
-fn a_restart_of_all_nodes_loses_nothing_committed() {
+fn restart_of_all_nodes_loses_nothing_committed() {
     let mut net = Net::led(&[A, B, C], &[D]);
     for number in 0..10 {
         net.propose(A, &format!("{number}")).unwrap();
@@ -261,7 +266,7 @@ fn a_restart_of_all_nodes_loses_nothing_committed() {
 }
 
 #[test]
-fn a_founder_is_elected_from_what_it_wrote_before_it_told_anybody() {
+fn bootstrap_node_is_elected_from_its_initial_log() {
     let (hard_state, entries) =
         Raft::founding(A, Bytes::from_static(b"document"), ConfigVersion(1));
     let mut net = Net::with_membership(membership(&[A], &[]), 1);
@@ -277,7 +282,7 @@ fn a_founder_is_elected_from_what_it_wrote_before_it_told_anybody() {
 }
 
 #[test]
-fn what_a_member_had_acknowledged_before_it_was_started_again_counts_once_it_says_so_anew() {
+fn acks_from_before_a_restart_count_only_when_repeated() {
     let mut net = Net::led(&[A, B, C], &[]);
     net.settle();
     net.cut(A, C);
@@ -285,13 +290,13 @@ fn what_a_member_had_acknowledged_before_it_was_started_again_counts_once_it_say
     let last = net.propose(A, "acknowledged").unwrap();
     net.settle_but(&[A]);
     assert_eq!(net.at(A).matched(B), Some(last));
-    // Its disk is put back to before that, which nobody else need have done.
+    // Roll back b's disk to before the acknowledged entry.
     net.crash(B, 0);
     let held = net.hosts.get_mut(&B).unwrap().disk.logs.get_mut(&LogId::CONFIGURATION).unwrap();
     assert_eq!(held.entries.pop().map(|entry| entry.index), Some(last));
     net.with(A, |raft, _| raft.restarted(B));
     while net.persist(A) {}
-    assert!(net.at(A).commit() < last, "only the leader holds it");
+    assert!(net.at(A).commit() < last, "only the leader has the entry");
     net.restart(B);
     net.with(A, |raft, now| raft.link_open(now, B));
     net.settle();

@@ -1,4 +1,4 @@
-//! Handing leadership over.
+//! Leadership transfer tests.
 
 use super::super::*;
 use super::net::*;
@@ -9,7 +9,7 @@ fn transfer(net: &mut Net, from: NodeId, to: NodeId) -> Result<(), TransferError
 }
 
 #[test]
-fn leadership_is_handed_over_without_waiting_for_a_time_out() {
+fn transfer_needs_no_election_timeout() {
     let mut net = Net::led(&[A, B, C], &[]);
     net.run(1000);
     let term = net.at(A).term();
@@ -22,7 +22,7 @@ fn leadership_is_handed_over_without_waiting_for_a_time_out() {
 }
 
 #[test]
-fn a_successor_that_lags_gets_everything_first() {
+fn lagging_target_catches_up_first() {
     let mut net = Net::led(&[A, B, C], &[]);
     net.isolate(C);
     for number in 0..5 {
@@ -38,7 +38,7 @@ fn a_successor_that_lags_gets_everything_first() {
 }
 
 #[test]
-fn proposals_are_refused_while_leadership_is_handed_over_and_taken_again_after_a_time_out() {
+fn proposals_are_rejected_until_the_transfer_times_out() {
     reaches!(TransferGivenUp);
     let mut net = Net::led(&[A, B, C], &[]);
     net.cut(A, C);
@@ -52,7 +52,7 @@ fn proposals_are_refused_while_leadership_is_handed_over_and_taken_again_after_a
 }
 
 #[test]
-fn only_the_leader_of_the_term_may_ask_for_an_election() {
+fn timeout_now_is_accepted_only_from_the_current_leader() {
     let mut net = Net::led(&[A, B, C], &[D]);
     let term = net.at(A).term();
     net.inject(C, B, Message { term, body: Body::TimeoutNow });
@@ -64,17 +64,17 @@ fn only_the_leader_of_the_term_may_ask_for_an_election() {
 }
 
 #[test]
-fn a_leader_whose_own_disk_is_slow_hands_over() {
+fn leader_with_a_slow_disk_transfers_leadership() {
     reaches!(SlowLeader);
     let mut net = Net::led(&[A, B, C], &[]);
     let term = net.at(A).term();
     net.propose(A, "x").unwrap();
     net.run_but(3 * ELECTION_MAX_MS, &[A]);
-    let leader = net.leader().expect("another leads");
+    let leader = net.leader().expect("another node leads");
     assert_ne!(leader, A);
-    assert_eq!(net.at(leader).term(), term.next(), "handed over, not fought for");
+    assert_eq!(net.at(leader).term(), term.next(), "expected a transfer, not a contested election");
     assert_eq!(net.texts(leader), ["x"]);
-    // A disk that is only busy is no reason.
+    // A disk that is merely busy does not trigger a transfer.
     let mut net = Net::led(&[A, B, C], &[]);
     for _ in 0..20 {
         net.propose(A, "x").unwrap();
@@ -85,7 +85,7 @@ fn a_leader_whose_own_disk_is_slow_hands_over() {
 }
 
 #[test]
-fn a_leader_with_a_slow_disk_stays_where_no_other_disk_is_ahead() {
+fn slow_leader_stays_if_no_disk_is_faster() {
     let mut net = Net::led(&[A, B, C], &[]);
     let term = net.at(A).term();
     net.propose(A, "x").unwrap();
@@ -95,13 +95,13 @@ fn a_leader_with_a_slow_disk_stays_where_no_other_disk_is_ahead() {
     }
     assert_eq!(net.at(A).term(), term);
     assert!(net.propose(A, "y").is_ok());
-    // One is done before its own: that one serves them better.
+    // Once another disk is ahead, the leader transfers.
     net.run_but(3 * ELECTION_MAX_MS, &[A]);
     assert_ne!(net.leader(), Some(A));
 }
 
 #[test]
-fn a_tie_breaker_of_two_keeps_the_leadership_that_nobody_else_can_have() {
+fn tie_breaker_of_two_keeps_leadership_despite_a_slow_disk() {
     let mut net = Net::led(&[A, B], &[]);
     net.propose(A, "x").unwrap();
     net.run_but(3 * ELECTION_MAX_MS, &[A]);
@@ -111,9 +111,9 @@ fn a_tie_breaker_of_two_keeps_the_leadership_that_nobody_else_can_have() {
 }
 
 #[test]
-fn the_best_successor_holds_most_and_answers() {
+fn best_successor_is_active_and_most_up_to_date() {
     let mut net = Net::led(&[A, B, C, D], &[E]);
-    assert_eq!(net.at(A).best_successor(net.now, |_| true), Some(B), "equal: the smallest");
+    assert_eq!(net.at(A).best_successor(net.now, |_| true), Some(B), "the lowest ID wins a tie");
     net.cut(A, B);
     net.propose(A, "x").unwrap();
     net.settle();

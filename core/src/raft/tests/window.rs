@@ -1,11 +1,11 @@
-//! Logs that keep only their newest entries in memory, and read the others from the disk.
+//! Tests of logs that keep only recent entries in memory and read older ones from disk.
 
 use super::super::*;
 use super::net::*;
 use crate::marks::reaches;
 use crate::storage::Window;
 
-/// A network led by `A` that keeps two entries in memory and sends two at a time.
+/// A network led by `A` in which nodes keep two entries in memory and send two at a time.
 fn narrow(voters: &[NodeId]) -> Net {
     let mut net = Net::of(voters);
     net.content = Content::Apart;
@@ -24,7 +24,7 @@ fn propose(net: &mut Net, count: usize) -> Index {
     net.at(A).last_index()
 }
 
-/// As [`narrow`], and C lacks ten entries. It has just been reached again; nothing was sent yet.
+/// Like [`narrow`], but `C` lacks ten entries and has just been reconnected.
 fn behind() -> Net {
     let mut net = narrow(&[A, B, C]);
     net.isolate(C);
@@ -34,7 +34,7 @@ fn behind() -> Net {
     net
 }
 
-/// Lets everything go on until `A` asks its disk.
+/// Runs the network until `A` issues a disk read.
 fn until_asked(net: &mut Net) -> LogRead {
     for _ in 0..100 {
         if let Some(read) = net.host(A).wanted.front() {
@@ -48,11 +48,11 @@ fn until_asked(net: &mut Net) -> LogRead {
         net.pass(5);
         net.tick(A);
     }
-    panic!("nothing is asked for");
+    panic!("no disk read was issued");
 }
 
 #[test]
-fn only_the_newest_entries_stay_in_memory_and_the_terms_of_all_are_known() {
+fn old_entries_are_evicted_but_their_terms_are_kept() {
     let mut net = narrow(&[A, B, C]);
     let last = propose(&mut net, 50);
     net.run(10);
@@ -68,7 +68,7 @@ fn only_the_newest_entries_stay_in_memory_and_the_terms_of_all_are_known() {
 }
 
 #[test]
-fn what_is_not_durable_or_not_committed_stays_in_memory() {
+fn non_durable_or_uncommitted_entries_stay_in_memory() {
     let mut net = narrow(&[A, B, C]);
     propose(&mut net, 4);
     net.isolate(A);
@@ -80,7 +80,7 @@ fn what_is_not_durable_or_not_committed_stays_in_memory() {
     assert!(all(&net), "neither durable nor committed");
     while net.persist(A) {}
     assert!(all(&net), "durable, and not committed");
-    // B holds them durably, so that they are committed; A's own disk is slow.
+    // The entries commit on the followers while A's own disk is slow.
     let mut net = narrow(&[A, B, C]);
     propose(&mut net, 4);
     for number in 0..20 {
@@ -95,7 +95,7 @@ fn what_is_not_durable_or_not_committed_stays_in_memory() {
 }
 
 #[test]
-fn a_follower_below_the_window_catches_up_by_reads() {
+fn follower_behind_the_window_catches_up_from_disk() {
     let mut net = behind();
     let before = net.at(C).last_index();
     assert!(net.at(A).entry(before.next()).is_none());
@@ -109,7 +109,7 @@ fn a_follower_below_the_window_catches_up_by_reads() {
 }
 
 #[test]
-fn reads_for_a_member_that_does_not_answer_are_bounded() {
+fn reads_for_an_unresponsive_member_are_bounded() {
     let mut net = narrow(&[A, B, C]);
     net.isolate(C);
     propose(&mut net, 100);
@@ -121,13 +121,13 @@ fn reads_for_a_member_that_does_not_answer_are_bounded() {
     while net.answer_read(A) {
         reads += 1;
     }
-    assert_eq!(reads, 8, "so many messages with entries from the disk may be unanswered");
+    assert_eq!(reads, 8, "the in-flight limit for entries read from disk");
     net.run(300);
     assert_eq!(net.at(C).last_index(), net.at(A).last_index());
 }
 
 #[test]
-fn a_read_answered_after_losing_the_lead_counts_for_nothing() {
+fn read_completed_after_losing_leadership_is_ignored() {
     let mut net = behind();
     until_asked(&mut net);
     net.isolate(A);
@@ -138,7 +138,7 @@ fn a_read_answered_after_losing_the_lead_counts_for_nothing() {
     net.heal();
     net.run(300);
     assert!(!net.at(A).is_leader());
-    // Asked in a term that is over; and the answer comes when A leads again, in another term.
+    // The read is issued in one term and completes when A leads again in a later one.
     let mut net = behind();
     let read = until_asked(&mut net);
     let held = std::mem::take(&mut net.hosts.get_mut(&A).unwrap().wanted);
@@ -148,7 +148,7 @@ fn a_read_answered_after_losing_the_lead_counts_for_nothing() {
     assert!(net.at(A).term() > higher);
     net.run(200);
     let open = net.host(A).wanted.len();
-    assert_eq!(open, 0, "no second read for C while the first is under way");
+    assert_eq!(open, 0, "no second read for C while the first is in flight");
     assert!(net.at(C).last_index() < net.at(A).last_index());
     net.hosts.get_mut(&A).unwrap().wanted = held;
     assert_eq!(net.host(A).wanted.front(), Some(&read));
@@ -157,8 +157,8 @@ fn a_read_answered_after_losing_the_lead_counts_for_nothing() {
 }
 
 #[test]
-fn an_answer_from_before_a_compaction_or_a_cut_counts_for_nothing() {
-    // Compacted: C is told where the log begins.
+fn read_from_before_a_compaction_or_truncation_is_ignored() {
+    // After a compaction, C is sent the snapshot position.
     let mut net = behind();
     until_asked(&mut net);
     net.compact(A);
@@ -166,13 +166,13 @@ fn an_answer_from_before_a_compaction_or_a_cut_counts_for_nothing() {
     net.run(300);
     assert_eq!(net.at(C).wanted(), Some(base));
     assert!(net.at(C).last_index() < base);
-    // Cut off and written anew in between: what the disk held then is another entry.
+    // After a truncation, the read returns an entry that has been overwritten.
     let mut net = narrow(&[A, B, C]);
     propose(&mut net, 6);
     let raft = net.hosts.get_mut(&A).unwrap().raft.as_mut().unwrap();
     let id = {
         raft.fetch(Index(2), 1000);
-        raft.next_read().expect("it is asked").id
+        raft.next_read().expect("a read was issued").id
     };
     raft.fetches.log_changed();
     let data = Payload::Data(Bytes::from_static(b"of another history"));
@@ -183,22 +183,22 @@ fn an_answer_from_before_a_compaction_or_a_cut_counts_for_nothing() {
 }
 
 #[test]
-fn entries_of_another_term_than_the_log_has_are_not_taken_from_an_answer() {
+fn read_result_is_cut_at_the_first_term_mismatch() {
     let mut net = narrow(&[A, B, C]);
     propose(&mut net, 6);
     let raft = net.hosts.get_mut(&A).unwrap().raft.as_mut().unwrap();
     raft.fetch(Index(3), 1000);
-    let id = raft.next_read().expect("it is asked").id;
+    let id = raft.next_read().expect("a read was issued").id;
     let entry = |index, term| Entry { index: Index(index), term, payload: Payload::Empty };
     let term = raft.term();
     let entries = vec![entry(3, term), entry(4, term), entry(5, Term(1)), entry(6, term)];
     raft.log_read(Time::from_millis(9000), id, Ok(entries));
-    let taken = raft.take_fetched().expect("an answer").expect("readable");
+    let taken = raft.take_fetched().expect("a result is available").expect("readable");
     assert_eq!(taken.iter().map(|e| e.index.0).collect::<Vec<_>>(), [3, 4]);
 }
 
 #[test]
-fn an_unreadable_entry_leads_to_a_copy_and_to_nothing_lost() {
+fn unreadable_entry_falls_back_to_a_snapshot() {
     reaches!(EntryUnreadable);
     let mut net = behind();
     let last = net.at(A).last_index();
@@ -206,7 +206,7 @@ fn an_unreadable_entry_leads_to_a_copy_and_to_nothing_lost() {
     let lost = read.from.next();
     net.refuse_read(A, lost);
     net.run(300);
-    assert_eq!(net.host(A).unreadable, [lost], "told once");
+    assert_eq!(net.host(A).unreadable, [lost], "reported once");
     assert_eq!(net.at(C).wanted(), Some(lost));
     assert!(net.at(C).last_index() < lost, "nothing was acknowledged");
     assert!(net.at(A).is_leader() && !net.at(A).abstains());
@@ -214,7 +214,7 @@ fn an_unreadable_entry_leads_to_a_copy_and_to_nothing_lost() {
     net.run(300);
     assert_eq!(net.at(C).last_index(), last);
     assert_eq!(net.host(C).state, net.host(A).state);
-    // A store that does not hold what was durable is as bad as one that cannot read it.
+    // A durable entry that is missing from the store is treated as unreadable.
     let mut net = behind();
     let read = until_asked(&mut net);
     net.with(A, |raft, now| raft.log_read(now, read.id, Ok(Vec::new())));
@@ -222,7 +222,7 @@ fn an_unreadable_entry_leads_to_a_copy_and_to_nothing_lost() {
 }
 
 #[test]
-fn an_unreadable_entry_that_follows_from_the_others_is_known_all_the_same() {
+fn unreadable_empty_and_membership_entries_are_reconstructed() {
     reaches!(EntryRebuilt);
     let mut net = narrow(&[A, B, C]);
     propose(&mut net, 3);
@@ -238,14 +238,18 @@ fn an_unreadable_entry_that_follows_from_the_others_is_known_all_the_same() {
         let index = entry.index;
         let raft = net.hosts.get_mut(&A).unwrap().raft.as_mut().unwrap();
         raft.fetch(index, 1000);
-        let id = raft.next_read().expect("it is asked").id;
+        let id = raft.next_read().expect("a read was issued").id;
         raft.log_read(Time::from_millis(9000), id, Err(Unreadable { index }));
-        let known = raft.take_fetched().expect("an answer");
-        assert_eq!(raft.take_unreadable(), Some(index), "it is told all the same");
+        let known = raft.take_fetched().expect("a result is available");
+        assert_eq!(
+            raft.take_unreadable(),
+            Some(index),
+            "the entry must be reported even if it is reconstructed"
+        );
         match entry.payload {
             Payload::Data(_) => assert!(known.is_err(), "{index}"),
             Payload::Empty | Payload::Membership(_) => {
-                assert_eq!(known.expect("it is known"), std::slice::from_ref(entry));
+                assert_eq!(known.expect("the entry is reconstructed"), std::slice::from_ref(entry));
             }
         }
         kinds[match entry.payload {
@@ -258,7 +262,7 @@ fn an_unreadable_entry_that_follows_from_the_others_is_known_all_the_same() {
 }
 
 #[test]
-fn a_restart_with_the_tail_of_the_log_knows_the_terms_and_memberships_of_all_of_it() {
+fn restart_recovers_terms_and_memberships_of_unloaded_entries() {
     let mut net = narrow(&[A, B, C]);
     propose(&mut net, 5);
     net.change(A, change(&[B, A, C], &[], 2)).unwrap();
@@ -287,7 +291,7 @@ fn a_restart_with_the_tail_of_the_log_knows_the_terms_and_memberships_of_all_of_
 }
 
 #[test]
-fn a_member_that_comes_back_after_a_restart_of_all_catches_up_from_the_disk() {
+fn lagging_member_catches_up_from_disk_after_a_full_restart() {
     let mut net = behind();
     net.crash(C, 0);
     for node in [A, B] {
@@ -303,7 +307,7 @@ fn a_member_that_comes_back_after_a_restart_of_all_catches_up_from_the_disk() {
 }
 
 #[test]
-fn where_logs_may_agree_is_found_by_runs_as_by_entries() {
+fn match_hint_from_term_runs_equals_a_linear_scan() {
     let entry = |index: u64, term| Entry { index: Index(index), term, payload: Payload::Empty };
     let terms = [2, 2, 3, 3, 3, 5, 8, 8].map(Term);
     let base = Snapshot { index: Index(10), term: Term(2), ..Snapshot::default() };
@@ -323,7 +327,7 @@ fn where_logs_may_agree_is_found_by_runs_as_by_entries() {
 }
 
 #[test]
-fn an_entry_from_before_all_that_a_log_remembers_is_governed_by_the_oldest_that_it_does() {
+fn membership_before_known_history_is_the_oldest_known() {
     let of = |voter| Membership::founder(voter, crate::ids::ConfigVersion(1));
     let cut = |index, voter| Snapshot {
         index: Index(index),
@@ -338,6 +342,7 @@ fn an_entry_from_before_all_that_a_log_remembers_is_governed_by_the_oldest_that_
     log.compact(cut(59, C));
     assert_eq!(*log.membership_at(Index(59)), of(C));
     assert_eq!(*log.membership_at(Index(57)), of(A));
-    // Before the log begins, as of a copy that was received: not who votes today.
+    // Before the start of the log, as after a snapshot transfer, the current membership must not be
+    // assumed.
     assert_eq!(*log.membership_at(Index(56)), of(A));
 }

@@ -1,4 +1,4 @@
-//! Random schedules: whatever is delivered, lost, delayed, killed or fails, and when.
+//! Randomized schedules of message delivery, loss, delay, crashes and engine faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,7 +28,7 @@ impl Dice {
     }
 }
 
-/// Writes that must be there, or must not be, once all has come to rest; by key.
+/// The keys that must, or must not, exist once the run has settled.
 #[derive(Default)]
 struct Claims {
     asked: BTreeMap<RequestId, i64>,
@@ -39,22 +39,22 @@ struct Claims {
     stepper: Stepper,
 }
 
-/// What a client asks of an interactive transaction.
+/// A client request to an interactive transaction.
 #[derive(Clone, Copy)]
 enum Call {
     Begin,
-    /// To add this key.
+    /// Inserts this key.
     Step(i64),
     Finish,
     Abandon,
 }
 
-/// Adds keys in interactive transactions: all of one, or none.
+/// A client that inserts keys in interactive transactions and expects each to be atomic.
 #[derive(Default)]
 struct Stepper {
     asked: Option<(RequestId, Call)>,
     open: Option<TransactionId>,
-    /// Added in it; and those of which it was said that they were not.
+    /// The keys inserted in the open transaction. `failed` holds those whose insert was rejected.
     keys: BTreeSet<i64>,
     failed: BTreeSet<i64>,
     finished: u64,
@@ -80,7 +80,8 @@ impl Stepper {
         }
     }
 
-    /// What it was told; `gives_up`: it waits no longer.
+    /// Handles the reply to the pending request. With `gives_up`, a missing reply counts as a
+    /// timeout.
     fn hear(
         &mut self,
         world: &World,
@@ -114,15 +115,15 @@ impl Stepper {
                 self.lost += 1;
                 self.never(not);
             }
-            // It may be an entry, or become one.
+            // It may be committed, now or later.
             (Call::Finish, None | Some(Reply::Failed(ShardError::OutcomeUnknown))) => self.end(),
-            // Nothing ran: it may be open still, and is tried again.
+            // The finish did not run. The transaction may still be open, so it is retried.
             (Call::Finish, Some(Reply::Failed(_))) => {}
             (_, Some(Reply::Failed(ShardError::TransactionLost { .. }))) => {
                 self.lost += 1;
                 self.never(not);
             }
-            // Nobody asks for its end, so it has none.
+            // The client never finishes this transaction, so it cannot commit.
             (Call::Step(_) | Call::Abandon, _) => self.never(not),
             (_, Some(other)) => panic!("{other:?}"),
         }
@@ -138,14 +139,14 @@ impl Stepper {
     }
 }
 
-/// A row to which a client adds one, in sessions, and asks again until it knows.
+/// A client that increments one row within a session and retries until it knows the outcome.
 #[derive(Default)]
 struct Counter {
     session: Option<SessionId>,
     opening: Option<RequestId>,
     sequence: u64,
     acknowledged: u64,
-    /// What it does at the moment, and in which session: its attempts that are not answered.
+    /// The session and sequence number of the current increment.
     current: Option<(SessionId, u64)>,
     attempts: BTreeMap<RequestId, (SessionId, u64)>,
     done: i64,
@@ -168,7 +169,7 @@ impl Counter {
         } else {
             self.again += 1;
         }
-        let (session, sequence) = self.current.expect("there is one");
+        let (session, sequence) = self.current.expect("an increment is in progress");
         let once =
             Once { cluster: CLUSTER, log: LOG, session, sequence, acknowledged: self.acknowledged };
         let id = world.send(node, add(Self::ROW, 1), Delivery::Once(once));
@@ -183,7 +184,7 @@ impl Counter {
         let answered: Vec<RequestId> =
             self.attempts.keys().copied().filter(|id| world.replies.contains_key(id)).collect();
         for id in answered {
-            // Whoever answers for one before comes too late.
+            // Ignore late replies to earlier increments.
             if self.attempts.remove(&id) != self.current {
                 continue;
             }
@@ -198,7 +199,7 @@ impl Counter {
                 Reply::Failed(ShardError::Sql(error)) => panic!("{error}"),
                 Reply::Failed(ShardError::SessionExpired) => {
                     self.session = None;
-                    // Whether one of the other attempts did it is not known.
+                    // Another attempt may or may not have applied it.
                     self.end(|counter| counter.unknown += 1);
                     (self.sequence, self.acknowledged) = (0, 0);
                 }
@@ -208,7 +209,7 @@ impl Counter {
         }
     }
 
-    /// Attempts that are still under way must change nothing.
+    /// Ends the current increment. Attempts still in flight must have no effect.
     fn end(&mut self, count: impl FnOnce(&mut Self)) {
         count(self);
         self.current = None;
@@ -269,7 +270,7 @@ fn explore(seed: u64, steps: u32) -> [bool; 5] {
     world.limits.interactive_time = Duration::from_millis(dice.pick(&[300, 5_000]));
     world.limits.interactive_idle = Duration::from_millis(dice.pick(&[100, 2_000]));
     if dice.one_in(2) {
-        // Logs that keep next to nothing, in memory or at all.
+        // Retain almost no log, in memory or on disk.
         world.window = Window { entries_max: 3, bytes_max: 300 };
         world.limits.retain_bytes = 500;
         world.limits.retain_bytes_max = 2000;
@@ -285,7 +286,7 @@ fn explore(seed: u64, steps: u32) -> [bool; 5] {
         step(&mut world, &mut dice, &mut claims, &mut key, nodes);
         claims.hear(&world);
     }
-    // Everything comes to rest.
+    // Stop injecting faults and let the shard settle.
     world.cut.clear();
     for node in nodes {
         world.hosts.get_mut(node).unwrap().engine.fail = None;
@@ -315,15 +316,15 @@ fn explore(seed: u64, steps: u32) -> [bool; 5] {
     };
     assert!(
         (counter.done..=counter.done + counter.unknown + open).contains(&held),
-        "seed {seed}: {held} were added, {} said to be done, {} unknown, {open} open",
+        "seed {seed}: {held} increments applied, {} acknowledged, {} unknown, {open} in flight",
         counter.done,
         counter.unknown
     );
     let lost: Vec<_> = claims.done.difference(&keys).collect();
-    assert!(lost.is_empty(), "seed {seed}: acknowledged and lost {lost:?}");
+    assert!(lost.is_empty(), "seed {seed}: acknowledged writes were lost: {lost:?}");
     let ghosts: Vec<_> = claims.not_done.intersection(&keys).collect();
-    assert!(ghosts.is_empty(), "seed {seed}: said not to be done, and is {ghosts:?}");
-    let owner = world.owner().unwrap_or_else(|| panic!("seed {seed}: nobody owns it"));
+    assert!(ghosts.is_empty(), "seed {seed}: rejected writes were applied: {ghosts:?}");
+    let owner = world.owner().unwrap_or_else(|| panic!("seed {seed}: the shard has no owner"));
     let mark = world.mark(owner);
     let last = world.write(owner, insert(key + 1));
     world.run(200);
@@ -336,14 +337,14 @@ fn explore(seed: u64, steps: u32) -> [bool; 5] {
     [compacted, world.reads > 0, claims.counter.again > 0, finished, lost]
 }
 
-/// Runs all of them; some must have come by what is interesting.
+/// Runs all seeds and checks that enough of them covered each interesting case.
 fn explore_all(seeds: std::ops::Range<u64>, steps: u32) {
     let count = usize::try_from(seeds.end - seeds.start).unwrap();
     let reached: Vec<[bool; 5]> = seeds.map(|seed| explore(seed, steps)).collect();
     let names = [
         "a log was compacted",
         "entries were read back",
-        "asked again",
+        "a request was retried",
         "an interactive transaction was finished",
         "an interactive transaction was lost",
     ];
@@ -401,14 +402,14 @@ fn step(world: &mut World, dice: &mut Dice, claims: &mut Claims, key: &mut i64, 
         92 if dice.one_in(3) && node != other => world.cut(node, other),
         93 if dice.one_in(2) => world.cut.clear(),
         94 if dice.one_in(2) => {
-            let fault = Fault::Io("as told".to_owned());
+            let fault = Fault::Io("injected".to_owned());
             world.hosts.get_mut(&node).unwrap().engine.fail = Some(fault);
         }
         95 if up && dice.one_in(6) => {
             let keep = usize::try_from(dice.below(4)).unwrap();
             let power = dice.one_in(2);
             world.kill(node, keep, power);
-            // What it was asked and had not answered, nobody knows.
+            // The outcome of the requests that it had not answered is unknown.
             claims.asked.retain(|id, _| world.replies.contains_key(id) || !dice.one_in(3));
         }
         96..98 if !up => world.start(node),
@@ -427,17 +428,17 @@ fn step(world: &mut World, dice: &mut Dice, claims: &mut Claims, key: &mut i64, 
 }
 
 #[test]
-fn random_schedules_lose_nothing_and_double_nothing_first_part() {
+fn many_short_random_schedules_apply_writes_exactly_once() {
     explore_all(0..300, 600);
 }
 
 #[test]
-fn random_schedules_lose_nothing_and_double_nothing_second_part() {
+fn long_random_schedules_apply_writes_exactly_once() {
     explore_all(1000..1100, 3000);
 }
 
 #[test]
 #[ignore = "takes minutes; run it after a change of core::shard"]
-fn very_many_random_schedules_lose_nothing_and_double_nothing() {
+fn extended_random_schedules_apply_writes_exactly_once() {
     explore_all(2000..20_000, 1500);
 }

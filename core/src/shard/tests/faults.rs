@@ -1,14 +1,16 @@
+//! Engine faults, crashes and diverged copies.
+
 use super::super::*;
 use super::world::*;
 use crate::engine::{Engine as _, Fault};
 use crate::marks::reaches;
 
 fn io() -> Option<Fault> {
-    Some(Fault::Io("as told".to_owned()))
+    Some(Fault::Io("injected".to_owned()))
 }
 
 #[test]
-fn an_engine_that_fails_to_commit_gets_the_entry_again_and_the_write_is_answered() {
+fn failed_engine_commit_is_reapplied_and_acknowledged() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let id = world.write(owner, insert(1));
     world.step_engine(owner);
@@ -22,7 +24,7 @@ fn an_engine_that_fails_to_commit_gets_the_entry_again_and_the_write_is_answered
 }
 
 #[test]
-fn an_engine_that_fails_to_run_a_batch_is_opened_again_and_runs_it() {
+fn failed_batch_is_rerun_after_reopening() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let id = world.write(owner, insert(1));
     world.hosts.get_mut(&owner).unwrap().engine.fail = io();
@@ -30,9 +32,9 @@ fn an_engine_that_fails_to_run_a_batch_is_opened_again_and_runs_it() {
     assert!(matches!(world.replies[&id], Reply::Done { .. }), "{:?}", world.replies.get(&id));
 }
 
-/// Somebody has copied a directory while it was in use, the log first.
+/// Simulates a data directory that was copied while in use, log first.
 #[test]
-fn a_single_copy_that_is_ahead_of_its_log_says_so_and_takes_no_writes() {
+fn sole_copy_ahead_of_its_log_reports_it_and_rejects_writes() {
     let (mut world, owner) = World::led(&[A]);
     for key in 0..4 {
         world.write(owner, insert(key));
@@ -44,8 +46,8 @@ fn a_single_copy_that_is_ahead_of_its_log_says_so_and_takes_no_writes() {
     log.hard_state.commit = log.entries.last().unwrap().index;
     world.start(owner);
     world.run(3000);
-    let lack = world.at(owner).lack().expect("it cannot go on");
-    assert!(lack.contains("the log ends at entry"), "{lack}");
+    let lack = world.at(owner).lack().expect("the copy is blocked");
+    assert!(lack.contains("the copy is ahead of the log, which ends at entry"), "{lack}");
     let id = world.write(owner, insert(9));
     world.run(100);
     assert!(matches!(world.error(id), ShardError::Unavailable(_)));
@@ -53,7 +55,7 @@ fn a_single_copy_that_is_ahead_of_its_log_says_so_and_takes_no_writes() {
 }
 
 #[test]
-fn an_engine_that_fails_to_apply_or_to_open_is_tried_again_ever_more_slowly() {
+fn failing_engine_is_retried_with_backoff() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.run(200);
     let other = world.other_than(owner);
@@ -72,10 +74,10 @@ fn an_engine_that_fails_to_apply_or_to_open_is_tried_again_ever_more_slowly() {
     assert_eq!(world.keys(other), [1].into());
 }
 
-/// As a file on a bad sector does: it can be opened or not, and nothing more comes into it.
+/// Simulates a file on a bad sector: whether or not it opens, nothing can be applied.
 #[test]
-fn a_copy_that_cannot_go_on_for_io_errors_is_to_be_replaced_and_one_without_room_is_not() {
-    for (fault, replaced) in [(io(), true), (Some(Fault::Full("as told".to_owned())), false)] {
+fn persistent_io_errors_trigger_replacement_but_a_full_disk_does_not() {
+    for (fault, replaced) in [(io(), true), (Some(Fault::Full("injected".to_owned())), false)] {
         let (mut world, owner) = World::led(&[A, B, C]);
         world.run(200);
         let other = world.other_than(owner);
@@ -88,11 +90,11 @@ fn a_copy_that_cannot_go_on_for_io_errors_is_to_be_replaced_and_one_without_room
             }
         };
         fails_for(&mut world, 29_000);
-        assert_eq!(world.at(other).needs_copy(), None, "it may go on");
+        assert_eq!(world.at(other).needs_copy(), None, "it may still recover");
         fails_for(&mut world, 2000);
         assert_eq!(world.at(other).needs_copy().is_some(), replaced);
         assert!(world.at(other).lack().is_some());
-        // Until then it is still tried, for it may be the last.
+        // Until it is replaced it is still retried, because it may be the last copy.
         world.hosts.get_mut(&other).unwrap().engine.fail = None;
         world.run(4000);
         assert_eq!(world.keys(other), [1].into());
@@ -101,7 +103,7 @@ fn a_copy_that_cannot_go_on_for_io_errors_is_to_be_replaced_and_one_without_room
 }
 
 #[test]
-fn a_copy_that_takes_entries_and_never_becomes_durable_is_to_be_replaced() {
+fn copy_that_applies_but_cannot_sync_is_replaced() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.run(200);
     let other = world.other_than(owner);
@@ -111,15 +113,15 @@ fn a_copy_that_takes_entries_and_never_becomes_durable_is_to_be_replaced() {
         world.write(owner, insert(key));
         world.run(100);
     }
-    assert!(world.keys(other).len() > 300, "it follows");
-    assert!(world.at(other).needs_copy().is_some(), "its log would grow for ever");
+    assert!(world.keys(other).len() > 300, "it keeps applying entries");
+    assert!(world.at(other).needs_copy().is_some(), "otherwise its log would grow without bound");
     world.hosts.get_mut(&other).unwrap().unsynced = false;
     world.run(4000);
     assert_eq!((world.at(other).needs_copy(), world.keys(other).len()), (None, 320));
 }
 
 #[test]
-fn a_copy_that_opens_and_then_fails_is_left_alone_ever_longer_until_it_goes_on() {
+fn backoff_grows_across_reopens_and_resets_on_progress() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.run(200);
     let other = world.other_than(owner);
@@ -132,7 +134,7 @@ fn a_copy_that_opens_and_then_fails_is_left_alone_ever_longer_until_it_goes_on()
     world.hosts.get_mut(&other).unwrap().full = false;
     world.run(4000);
     assert_eq!(world.keys(other), [1].into());
-    // What failed before is over: the next failure is tried again soon.
+    // The backoff has been reset, so the next failure is retried quickly.
     world.hosts.get_mut(&other).unwrap().engine.fail = io();
     world.write(owner, insert(2));
     world.run(200);
@@ -140,8 +142,8 @@ fn a_copy_that_opens_and_then_fails_is_left_alone_ever_longer_until_it_goes_on()
 }
 
 #[test]
-fn a_copy_that_differs_stops_and_is_not_written_over() {
-    // Of another history, or of the same and with a row that nobody wrote through the log.
+fn diverged_copy_stops_and_is_not_overwritten() {
+    // Either a different term, or the same term with a row that bypassed the log.
     for term_off in [7, 0] {
         let (mut world, owner) = World::led(&[A, B, C]);
         world.run(200);
@@ -163,19 +165,19 @@ fn a_copy_that_differs_stops_and_is_not_written_over() {
         let fault = world.at(other).broken().cloned();
         assert!(matches!(fault, Some(Fault::Conflict { .. })), "{term_off}: {fault:?}");
         assert_eq!(world.keys(other), [2].into());
-        // Its log goes on: it counts for what it holds.
+        // Its Raft log keeps replicating and still counts towards quorums.
         assert_eq!(world.at(other).log().commit(), world.at(owner).log().commit());
     }
 }
 
 #[test]
-fn an_owner_whose_copy_fails_for_good_hands_over() {
+fn owner_with_a_corrupt_copy_transfers_ownership() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.run(200);
-    world.hosts.get_mut(&owner).unwrap().engine.fail = Some(Fault::Corrupt("as told".to_owned()));
+    world.hosts.get_mut(&owner).unwrap().engine.fail = Some(Fault::Corrupt("injected".to_owned()));
     world.write(owner, insert(1));
     world.run(3000);
-    let next = world.owner().expect("another owns it");
+    let next = world.owner().expect("a new owner");
     assert_ne!(next, owner);
     let id = world.write(next, insert(2));
     world.settle();
@@ -183,22 +185,25 @@ fn an_owner_whose_copy_fails_for_good_hands_over() {
 }
 
 #[test]
-fn an_owner_whose_disk_is_full_hands_over_and_follows_once_there_is_room() {
+fn owner_with_a_full_disk_steps_down_and_later_catches_up() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.run(200);
     world.hosts.get_mut(&owner).unwrap().full = true;
     let id = world.write(owner, insert(1));
     world.run(3000);
-    let next = world.owner().expect("another owns it");
+    let next = world.owner().expect("a new owner");
     assert_ne!(next, owner);
     assert!(!matches!(world.replies.get(&id), Some(Reply::Done { .. })));
     let id = world.write(next, insert(2));
     world.settle();
     assert!(matches!(world.replies[&id], Reply::Done { .. }));
-    // It opens each time, what comes from the log fails, and it says what is wrong.
+    // The copy opens each time, but applying fails, and the status gives the reason.
     world.run(1000);
-    let lack = world.at(owner).lack().expect("it is of no use");
-    assert!(lack.contains("cannot be written") && lack.contains("no space"), "{lack}");
+    let lack = world.at(owner).lack().expect("the copy is blocked");
+    assert!(
+        lack.contains("writes to the copy are failing") && lack.contains("no disk space"),
+        "{lack}"
+    );
     world.hosts.get_mut(&owner).unwrap().full = false;
     world.run(4000);
     assert_eq!(world.at(owner).lack(), None);
@@ -206,7 +211,7 @@ fn an_owner_whose_disk_is_full_hands_over_and_follows_once_there_is_room() {
 }
 
 #[test]
-fn a_failure_that_passes_leaves_the_owner_in_office() {
+fn transient_failure_does_not_change_the_owner() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.run(200);
     world.hosts.get_mut(&owner).unwrap().full = true;
@@ -219,11 +224,11 @@ fn a_failure_that_passes_leaves_the_owner_in_office() {
 }
 
 #[test]
-fn a_batch_whose_place_in_the_log_another_of_the_same_owner_has_taken_is_answered_too() {
+fn batches_of_one_owner_at_the_same_index_are_both_answered() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.run(200);
     let others: Vec<NodeId> = [A, B, C].into_iter().filter(|node| *node != owner).collect();
-    // Two marks are put while a batch runs, so that its entry comes behind them. Nobody else has any.
+    // Propose two marks while a batch runs, so that its entry follows them. No peer receives any.
     others.iter().for_each(|other| world.cut(owner, *other));
     let first = world.write(owner, insert(1));
     world.mark(owner);
@@ -240,7 +245,7 @@ fn a_batch_whose_place_in_the_log_another_of_the_same_owner_has_taken_is_answere
             break;
         }
     }
-    let next = world.owner().filter(|other| *other != owner).expect("another is elected");
+    let next = world.owner().filter(|other| *other != owner).expect("a new owner is elected");
     world.cut.clear();
     world.run(400);
     world.with(next, |shard, now| shard.hand_over(now, owner));
@@ -248,9 +253,9 @@ fn a_batch_whose_place_in_the_log_another_of_the_same_owner_has_taken_is_answere
     assert_eq!(world.owner(), Some(owner));
     others.iter().for_each(|other| world.cut(owner, *other));
     let second = world.write(owner, insert(2));
-    assert_eq!(ran(&mut world), place, "it has the place of the first");
+    assert_eq!(ran(&mut world), place, "the second batch has the index of the first");
     assert!(!world.replies.contains_key(&first) && !world.replies.contains_key(&second));
-    // It is deposed again before it is known what becomes of either.
+    // It is deposed again before either entry is resolved.
     world.run(8000);
     for id in [first, second] {
         assert!(world.replies.contains_key(&id), "{id:?} is never answered");
@@ -258,7 +263,7 @@ fn a_batch_whose_place_in_the_log_another_of_the_same_owner_has_taken_is_answere
 }
 
 #[test]
-fn a_process_that_dies_between_the_commit_of_the_log_and_that_of_the_copy_replays() {
+fn crash_between_log_commit_and_engine_commit_replays_the_entry() {
     for power in [false, true] {
         let (mut world, owner) = World::led(&[A, B, C]);
         world.write(owner, insert(1));
@@ -272,8 +277,8 @@ fn a_process_that_dies_between_the_commit_of_the_log_and_that_of_the_copy_replay
 }
 
 #[test]
-fn a_copy_that_is_ahead_of_its_own_disks_log_after_a_crash_goes_on() {
-    // The others held the entry, so that it was committed and in the copy before the owner's own log
+fn copy_ahead_of_its_persisted_log_recovers_after_a_crash() {
+    // The followers persisted the entry, so it was committed and applied before the owner's own log
     // had it on disk.
     let (mut world, owner) = World::led(&[A, B, C]);
     world.run(200);
@@ -292,14 +297,14 @@ fn a_copy_that_is_ahead_of_its_own_disks_log_after_a_crash_goes_on() {
     assert!(world.at(owner).log().last_index() < world.hosts[&owner].engine.position().index);
     world.run(3000);
     assert_eq!(world.at(owner).broken(), None);
-    let next = world.owner().expect("somebody owns it");
+    let next = world.owner().expect("an owner");
     world.write(next, insert(2));
     world.run(500);
     assert!([A, B, C].into_iter().all(|n| world.keys(n) == [1, 2].into()));
 }
 
 #[test]
-fn an_entry_of_a_later_version_stops_a_copy_and_what_it_was_asked_before_counts_for_nothing() {
+fn entry_of_a_newer_version_stops_the_copy() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.run(200);
     let other = world.other_than(owner);
@@ -317,7 +322,7 @@ fn an_entry_of_a_later_version_stops_a_copy_and_what_it_was_asked_before_counts_
 }
 
 #[test]
-fn a_copy_that_has_nothing_of_its_log_answers_no_request_for_a_vote() {
+fn replica_without_log_state_ignores_vote_requests() {
     use crate::ids::{LogId, Term};
     use crate::raft::{Body, Limits, Message, Raft, Settings};
     use rand_core::SeedableRng as _;
@@ -343,13 +348,13 @@ fn a_copy_that_has_nothing_of_its_log_answers_no_request_for_a_vote() {
 }
 
 #[test]
-fn a_copy_of_another_history_is_found_out_when_it_is_opened() {
+fn copy_of_another_history_is_detected_on_open() {
     reaches!(CopyDiverged);
     let (mut world, owner) = World::led(&[A, B, C]);
     world.run(200);
     let other = world.other_than(owner);
     let held = world.hosts[&other].engine.position();
-    // More entries, so that its disk knows that this one is committed.
+    // Write more entries, so that the persisted commit index covers this one.
     for key in 1..4 {
         world.write(owner, insert(key));
         world.run(200);
@@ -367,7 +372,7 @@ fn a_copy_of_another_history_is_found_out_when_it_is_opened() {
 }
 
 #[test]
-fn a_leader_without_a_usable_copy_that_nobody_can_succeed_says_why_instead_of_waiting() {
+fn broken_leader_without_a_successor_fails_requests_with_the_reason() {
     let (mut world, owner) = World::led(&[A]);
     world.write(owner, insert(1));
     world.settle();
@@ -387,7 +392,7 @@ fn a_leader_without_a_usable_copy_that_nobody_can_succeed_says_why_instead_of_wa
 }
 
 #[test]
-fn a_copy_of_another_shard_is_found_out_also_where_its_position_fits() {
+fn copy_of_another_shard_is_detected_even_at_a_matching_position() {
     reaches!(CopyDiverged);
     let (mut world, owner) = World::led(&[A, B, C]);
     world.write(owner, insert(1));
@@ -405,6 +410,8 @@ fn a_copy_of_another_shard_is_found_out_also_where_its_position_fits() {
     world.hosts.get_mut(&other).unwrap().engine = foreign;
     world.start(other);
     world.run(500);
-    let Some(Fault::Foreign(why)) = world.at(other).broken() else { panic!("it is taken") };
-    assert!(why.contains("it holds log 8 of cluster"), "{why}");
+    let Some(Fault::Foreign(why)) = world.at(other).broken() else {
+        panic!("the foreign copy was accepted")
+    };
+    assert!(why.contains("found log 8 of cluster"), "{why}");
 }

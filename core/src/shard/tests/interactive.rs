@@ -1,3 +1,5 @@
+//! Interactive transactions: isolation, limits, failover and retries.
+
 use std::time::Duration;
 
 use super::super::*;
@@ -13,7 +15,7 @@ fn once(session: SessionId, sequence: u64, acknowledged: u64) -> Once {
     Once { cluster: CLUSTER, log: LOG, session, sequence, acknowledged }
 }
 
-/// The results of a step that worked.
+/// The results of a successful step.
 #[track_caller]
 fn stepped(world: &World, id: RequestId) -> Vec<Rows> {
     match &world.replies[&id] {
@@ -26,7 +28,7 @@ fn stepped(world: &World, id: RequestId) -> Vec<Rows> {
 fn lost(world: &World, id: RequestId, says: &str) {
     match world.error(id) {
         ShardError::TransactionLost { reason } if reason.contains(says) => {}
-        other => panic!("{other:?} does not say {says:?}"),
+        other => panic!("{other:?} does not contain {says:?}"),
     }
 }
 
@@ -36,12 +38,12 @@ fn done(world: &World, id: RequestId) {
 }
 
 fn value(world: &World, key: i64) -> Option<Value> {
-    let owner = world.owner().expect("somebody owns it");
+    let owner = world.owner().expect("an owner");
     world.hosts[&owner].engine.table("t").remove(&key)
 }
 
 #[test]
-fn what_its_steps_change_is_one_entry_and_nobody_sees_it_before() {
+fn steps_become_one_entry_and_are_invisible_until_commit() {
     let (mut world, owner) = all();
     let of = world.began(owner);
     let last = world.at(owner).log().last_index();
@@ -66,7 +68,7 @@ fn what_its_steps_change_is_one_entry_and_nobody_sees_it_before() {
 }
 
 #[test]
-fn a_statement_that_fails_leaves_it_open_and_those_behind_it_are_not_run() {
+fn failed_statement_ends_the_step_but_not_the_transaction() {
     let (mut world, owner) = all();
     world.write(owner, insert(1));
     let of = world.began(owner);
@@ -86,7 +88,7 @@ fn a_statement_that_fails_leaves_it_open_and_those_behind_it_are_not_run() {
 }
 
 #[test]
-fn what_sqlite_undoes_as_a_whole_is_lost_and_others_go_on() {
+fn sqlite_rollback_aborts_the_transaction_and_unblocks_writes() {
     let (mut world, owner) = all();
     world.write(owner, insert(1));
     let of = world.began(owner);
@@ -105,7 +107,7 @@ fn what_sqlite_undoes_as_a_whole_is_lost_and_others_go_on() {
 }
 
 #[test]
-fn others_wait_while_it_is_open_and_go_before_the_next_one() {
+fn queued_writes_wait_and_run_before_the_next_transaction() {
     let (mut world, owner) = all();
     let of = world.began(owner);
     let second = world.begin(owner);
@@ -113,9 +115,9 @@ fn others_wait_while_it_is_open_and_go_before_the_next_one() {
     let third = world.begin(owner);
     world.settle();
     for id in writes.iter().chain([&second, &third]) {
-        assert!(!world.replies.contains_key(id), "it does not wait");
+        assert!(!world.replies.contains_key(id), "the request did not wait");
     }
-    // The engine is given one call after the other: with each, what was answered is looked at.
+    // Run one engine call at a time and check the replies after each.
     let id = world.abandon(owner, of);
     while !world.replies.contains_key(&second) {
         assert!(!world.replies.contains_key(&third));
@@ -126,9 +128,11 @@ fn others_wait_while_it_is_open_and_go_before_the_next_one() {
     }
     done(&world, id);
     writes.iter().for_each(|id| done(&world, *id));
-    let Reply::Began { transaction } = world.replies[&second] else { panic!("it is not begun") };
+    let Reply::Began { transaction } = world.replies[&second] else {
+        panic!("the transaction did not begin")
+    };
     assert!(transaction > of);
-    // What comes later goes before the third one, but not before the second one is over.
+    // A later write runs after the second transaction ends and before the third begins.
     let late = world.write(owner, insert(9));
     world.settle();
     assert!(!world.replies.contains_key(&late));
@@ -140,13 +144,13 @@ fn others_wait_while_it_is_open_and_go_before_the_next_one() {
 }
 
 #[test]
-fn an_abandoned_one_leaves_nothing_and_to_abandon_it_again_is_done() {
+fn rollback_discards_changes_and_is_idempotent() {
     let (mut world, owner) = all();
     let of = world.began(owner);
     let step = world.step(owner, of, insert(1));
-    // Also while a step runs.
+    // Roll back while a step is running.
     let first = world.abandon(owner, of);
-    lost(&world, step, "abandoned");
+    lost(&world, step, "the client rolled it back");
     world.settle();
     let again = world.abandon(owner, of);
     let step = world.step(owner, of, insert(1));
@@ -154,8 +158,8 @@ fn an_abandoned_one_leaves_nothing_and_to_abandon_it_again_is_done() {
     world.settle();
     done(&world, first);
     done(&world, again);
-    lost(&world, step, "abandoned");
-    lost(&world, finish, "abandoned");
+    lost(&world, step, "the client rolled it back");
+    lost(&world, finish, "the client rolled it back");
     assert!(world.keys(owner).is_empty());
     let write = world.write(owner, insert(1));
     world.settle();
@@ -163,7 +167,7 @@ fn an_abandoned_one_leaves_nothing_and_to_abandon_it_again_is_done() {
 }
 
 #[test]
-fn one_that_is_open_for_too_long_is_undone_and_its_next_call_is_told_the_limit() {
+fn transaction_is_aborted_at_the_time_limit() {
     let (mut world, owner) = all();
     let of = world.began(owner);
     let begun = world.now;
@@ -191,7 +195,7 @@ fn one_that_is_open_for_too_long_is_undone_and_its_next_call_is_told_the_limit()
 }
 
 #[test]
-fn one_of_which_nothing_is_asked_is_undone_and_others_run() {
+fn idle_transaction_is_aborted_and_unblocks_writes() {
     let (mut world, owner) = all();
     let of = world.began(owner);
     world.step(owner, of, insert(1));
@@ -203,12 +207,12 @@ fn one_of_which_nothing_is_asked_is_undone_and_others_run() {
     done(&world, waits);
     let finish = world.finish(owner, of, None);
     world.settle();
-    lost(&world, finish, "nothing was asked of it for 2000 ms");
+    lost(&world, finish, "the idle limit of 2000 ms");
     assert_eq!(world.keys(owner).into_iter().collect::<Vec<_>>(), [2]);
 }
 
 #[test]
-fn a_step_that_is_not_done_in_its_time_ends_it() {
+fn step_timeout_aborts_the_transaction() {
     let (mut world, owner) = all();
     let of = world.began(owner);
     let id = RequestId(1 << 40);
@@ -216,7 +220,7 @@ fn a_step_that_is_not_done_in_its_time_ends_it() {
     let step = Step { id, of, transaction: insert(1), deadline };
     world.with(owner, |shard, now| shard.step(now, step));
     world.run_but(400, &[owner]);
-    lost(&world, id, "within the time");
+    lost(&world, id, "one of its requests timed out");
     world.settle();
     let write = world.write(owner, insert(2));
     world.settle();
@@ -225,7 +229,7 @@ fn a_step_that_is_not_done_in_its_time_ends_it() {
 }
 
 #[test]
-fn it_does_not_outlive_the_term_in_which_it_was_begun() {
+fn transaction_does_not_outlive_its_term() {
     reaches!(InteractiveCut);
     let (mut world, owner) = all();
     let of = world.began(owner);
@@ -238,7 +242,7 @@ fn it_does_not_outlive_the_term_in_which_it_was_begun() {
         }
     }
     world.run(1500);
-    let next = world.owner().expect("another owns it");
+    let next = world.owner().expect("a new owner");
     assert_ne!(next, owner);
     let write = world.write(next, insert(2));
     let here = world.finish(next, of, None);
@@ -246,7 +250,7 @@ fn it_does_not_outlive_the_term_in_which_it_was_begun() {
     done(&world, write);
     lost(&world, here, "changed");
     world.cut.clear();
-    // It comes back, and leads again: what was open then is gone.
+    // The old owner leads again, but its earlier transaction is gone.
     let terms = Terms { preferred: Some(owner), ..world.terms.clone() };
     world.set_terms(terms);
     world.run(8000);
@@ -260,7 +264,7 @@ fn it_does_not_outlive_the_term_in_which_it_was_begun() {
 }
 
 #[test]
-fn who_begins_at_a_node_that_does_not_own_the_shard_is_sent_on() {
+fn non_owner_redirects_transaction_requests() {
     let (mut world, owner) = all();
     let other = world.other_than(owner);
     let of = world.began(owner);
@@ -273,20 +277,20 @@ fn who_begins_at_a_node_that_does_not_own_the_shard_is_sent_on() {
 }
 
 #[test]
-fn a_finish_that_comes_again_is_answered_from_its_session_by_whatever_owner() {
+fn retried_finish_is_answered_from_the_session_by_any_owner() {
     let (mut world, owner) = all();
     let session = world.session(owner);
     let of = world.began(owner);
     world.step(owner, of, insert(1));
     let first = world.finish(owner, of, Some(once(session, 1, 0)));
-    // Also while the first is under way.
+    // Retry while the first attempt is still in flight.
     let second = world.finish(owner, of, Some(once(session, 1, 0)));
     world.settle();
     done(&world, first);
     assert_eq!(world.replies[&first], world.replies[&second]);
     world.kill(owner, 0, true);
     world.run(3000);
-    let next = world.owner().expect("another owns it");
+    let next = world.owner().expect("a new owner");
     let again = world.finish(next, of, Some(once(session, 1, 0)));
     world.settle();
     assert_eq!(world.replies[&first], world.replies[&again]);
@@ -294,7 +298,7 @@ fn a_finish_that_comes_again_is_answered_from_its_session_by_whatever_owner() {
 }
 
 #[test]
-fn a_finish_of_one_that_is_gone_is_never_executed() {
+fn finish_of_a_lost_transaction_is_never_executed() {
     let (mut world, owner) = all();
     let session = world.session(owner);
     let of = world.began(owner);
@@ -302,7 +306,7 @@ fn a_finish_of_one_that_is_gone_is_never_executed() {
     world.settle();
     world.kill(owner, 0, true);
     world.run(3000);
-    let next = world.owner().expect("another owns it");
+    let next = world.owner().expect("a new owner");
     let finish = world.finish(next, of, Some(once(session, 1, 0)));
     let unknown = SessionId { number: 9, ..session };
     let elsewhere = world.finish(next, of, Some(once(unknown, 1, 0)));
@@ -310,14 +314,14 @@ fn a_finish_of_one_that_is_gone_is_never_executed() {
     lost(&world, finish, "changed");
     assert_eq!(world.error(elsewhere), ShardError::SessionExpired);
     assert!(world.keys(next).is_empty());
-    // Nothing of it is in the session: the same request may be another one's.
+    // The session recorded nothing, so the sequence number can be reused.
     let write = world.send(next, insert(2), Delivery::Once(once(session, 1, 0)));
     world.settle();
     done(&world, write);
 }
 
 #[test]
-fn one_that_was_deposed_and_has_not_heard_of_it_does_not_call_what_the_next_owner_began_lost() {
+fn stale_leader_does_not_report_a_newer_transaction_as_lost() {
     let (mut world, old) = all();
     let session = world.session(old);
     world.run(200);
@@ -325,20 +329,20 @@ fn one_that_was_deposed_and_has_not_heard_of_it_does_not_call_what_the_next_owne
         world.cut(old, other);
     }
     for _ in 0..100 {
-        // The old one thinks that it leads, for as long as its own patience lasts.
+        // The old owner considers itself the leader until its quorum check fails.
         world.run(10);
         if world.owner().is_some_and(|owner| owner != old) {
             break;
         }
     }
-    let new = world.owner().filter(|owner| *owner != old).expect("another is elected");
+    let new = world.owner().filter(|owner| *owner != old).expect("a new owner is elected");
     let of = world.began(new);
     world.step(new, of, insert(1));
     let first = world.finish(new, of, Some(once(session, 1, 0)));
     world.settle();
     done(&world, first);
-    assert!(world.at(old).is_owner(), "it has not heard of it");
-    // The answer got lost, and so the client asks the one that it knows.
+    assert!(world.at(old).is_owner(), "the old owner has not noticed yet");
+    // The reply was lost, so the client retries at the old owner.
     let finish = world.finish(old, of, Some(once(session, 1, 0)));
     let step = world.step(old, of, insert(2));
     let abandon = world.abandon(old, of);
@@ -349,7 +353,7 @@ fn one_that_was_deposed_and_has_not_heard_of_it_does_not_call_what_the_next_owne
 }
 
 #[test]
-fn a_finish_that_was_appended_is_done_or_not_as_its_entry_is() {
+fn appended_finish_succeeds_only_if_its_entry_commits() {
     for committed in [true, false] {
         let (mut world, owner) = all();
         let session = world.session(owner);
@@ -369,7 +373,7 @@ fn a_finish_that_was_appended_is_done_or_not_as_its_entry_is() {
         world.kill(owner, 0, true);
         world.cut.clear();
         world.run(3000);
-        let next = world.owner().expect("another owns it");
+        let next = world.owner().expect("a new owner");
         let again = world.finish(next, of, Some(once(session, 1, 0)));
         world.settle();
         match committed {
@@ -381,7 +385,7 @@ fn a_finish_that_was_appended_is_done_or_not_as_its_entry_is() {
 }
 
 #[test]
-fn a_second_finish_without_a_session_is_told_that_it_is_done() {
+fn second_finish_without_a_session_reports_already_done() {
     let (mut world, owner) = all();
     let of = world.began(owner);
     world.step(owner, of, insert(1));
@@ -389,7 +393,7 @@ fn a_second_finish_without_a_session_is_told_that_it_is_done() {
     let second = world.finish(owner, of, None);
     let step = world.step(owner, of, insert(2));
     world.settle();
-    let Reply::Done { at, .. } = world.replies[&first] else { panic!("it failed") };
+    let Reply::Done { at, .. } = world.replies[&first] else { panic!("the finish failed") };
     assert_eq!(world.error(second), ShardError::AlreadyDone { at });
     assert!(
         matches!(world.error(step), ShardError::OutcomeUnknown | ShardError::AlreadyDone { .. }),
@@ -400,7 +404,7 @@ fn a_second_finish_without_a_session_is_told_that_it_is_done() {
 }
 
 #[test]
-fn one_that_changed_nothing_is_done_when_it_is_certain_that_its_owner_led() {
+fn finish_without_changes_waits_for_leadership_confirmation() {
     let (mut world, owner) = all();
     let of = world.began(owner);
     world.step(owner, of, select());
@@ -412,14 +416,14 @@ fn one_that_changed_nothing_is_done_when_it_is_certain_that_its_owner_led() {
     }
     let id = world.finish(owner, of, None);
     world.settle();
-    assert!(!world.replies.contains_key(&id), "nobody has confirmed it");
+    assert!(!world.replies.contains_key(&id), "leadership is not confirmed yet");
     world.cut.clear();
     world.run(200);
     done(&world, id);
 }
 
 #[test]
-fn a_finish_that_nobody_could_acknowledge_leaves_it_open() {
+fn finish_without_a_write_quorum_leaves_the_transaction_open() {
     let (mut world, owner) = all();
     let of = world.began(owner);
     world.step(owner, of, insert(1));
@@ -441,34 +445,34 @@ fn a_finish_that_nobody_could_acknowledge_leaves_it_open() {
 }
 
 #[test]
-fn a_copy_that_fails_ends_it_and_the_owner_goes_on() {
+fn engine_failure_aborts_the_transaction_and_the_owner_recovers() {
     let (mut world, owner) = all();
     let of = world.began(owner);
     let begin = world.begin(owner);
     world.step(owner, of, insert(1));
     world.settle();
-    world.hosts.get_mut(&owner).unwrap().engine.fail = Some(Fault::Io("as told".to_owned()));
+    world.hosts.get_mut(&owner).unwrap().engine.fail = Some(Fault::Io("injected".to_owned()));
     let step = world.step(owner, of, insert(2));
     world.settle();
-    lost(&world, step, "open its copy again");
+    lost(&world, step, "had to reopen its copy");
     let finish = world.finish(owner, of, None);
     world.run(300);
-    lost(&world, finish, "open its copy again");
+    lost(&world, finish, "had to reopen its copy");
     assert!(matches!(world.replies[&begin], Reply::Began { .. }), "{:?}", world.replies[&begin]);
     assert!(world.keys(owner).is_empty());
 }
 
 #[test]
-fn a_begin_whose_copy_fails_is_begun_when_it_is_open_again() {
+fn begin_is_retried_after_the_copy_reopens() {
     let (mut world, owner) = all();
-    world.hosts.get_mut(&owner).unwrap().engine.fail = Some(Fault::Io("as told".to_owned()));
+    world.hosts.get_mut(&owner).unwrap().engine.fail = Some(Fault::Io("injected".to_owned()));
     let begin = world.begin(owner);
     world.run(300);
     assert!(matches!(world.replies[&begin], Reply::Began { .. }), "{:?}", world.replies[&begin]);
 }
 
 #[test]
-fn a_hand_over_that_is_wished_for_waits_for_it_and_no_other_is_begun_before() {
+fn transfer_to_the_preferred_owner_waits_and_blocks_new_transactions() {
     let (mut world, owner) = all();
     let preferred = world.other_than(owner);
     let of = world.began(owner);
@@ -477,7 +481,7 @@ fn a_hand_over_that_is_wished_for_waits_for_it_and_no_other_is_begun_before() {
     world.set_terms(terms);
     let next = world.begin(owner);
     world.run(1000);
-    assert_eq!(world.owner(), Some(owner), "it waits");
+    assert_eq!(world.owner(), Some(owner), "the transfer waits");
     let id = world.finish(owner, of, None);
     world.run(1000);
     done(&world, id);
@@ -487,7 +491,7 @@ fn a_hand_over_that_is_wished_for_waits_for_it_and_no_other_is_begun_before() {
 }
 
 #[test]
-fn a_hand_over_waits_no_longer_than_it_may_be_open() {
+fn transfer_waits_no_longer_than_the_transaction_limits() {
     let (mut world, owner) = all();
     let preferred = world.other_than(owner);
     let of = world.began(owner);
@@ -501,20 +505,20 @@ fn a_hand_over_waits_no_longer_than_it_may_be_open() {
 }
 
 #[test]
-fn a_server_that_stops_ends_it_at_once() {
+fn shutdown_aborts_the_transaction_immediately() {
     let (mut world, owner) = all();
     let of = world.began(owner);
     let step = world.step(owner, of, insert(1));
     let next = world.other_than(owner);
     world.with(owner, |shard, now| shard.hand_over(now, next));
-    lost(&world, step, "handed over");
+    lost(&world, step, "is being transferred");
     world.run(300);
     assert_eq!(world.owner(), Some(next));
     assert!(world.keys(next).is_empty());
 }
 
 #[test]
-fn a_log_that_ends_ends_it_at_once() {
+fn sealing_aborts_the_transaction_immediately() {
     let (mut world, owner) = all();
     let of = world.began(owner);
     world.step(owner, of, insert(1));
@@ -530,7 +534,7 @@ fn a_log_that_ends_ends_it_at_once() {
 }
 
 #[test]
-fn the_entry_of_a_restore_waits_for_it_and_no_other_is_begun_before() {
+fn restore_waits_and_blocks_new_transactions() {
     let (mut world, owner) = all();
     let of = world.began(owner);
     let term = world.at(owner).log().term();
@@ -555,7 +559,7 @@ fn the_entry_of_a_restore_waits_for_it_and_no_other_is_begun_before() {
 }
 
 #[test]
-fn a_change_of_what_the_owner_may_do_ends_it() {
+fn change_of_owner_rights_aborts_the_transaction() {
     let (mut world, owner) = all();
     let of = world.began(owner);
     let step = world.step(owner, of, insert(1));
@@ -565,8 +569,8 @@ fn a_change_of_what_the_owner_may_do_ends_it() {
     world.set_terms(Terms { static_owner: Some(away), ..world.terms.clone() });
     let finish = world.finish(owner, of, None);
     world.settle();
-    lost(&world, finish, "another owner");
-    // A caretaker has them too, and inserts nothing in them.
+    lost(&world, finish, "static owner changed");
+    // A caretaker also runs interactive transactions, but rejects inserts in them.
     let of = world.began(owner);
     let step = world.step(owner, of, insert(1));
     world.settle();
@@ -577,7 +581,7 @@ fn a_change_of_what_the_owner_may_do_ends_it() {
 }
 
 #[test]
-fn copies_are_compared_while_one_is_open() {
+fn copies_can_be_compared_during_a_transaction() {
     let (mut world, owner) = all();
     let of = world.began(owner);
     let step = world.step(owner, of, insert(1));
@@ -591,7 +595,7 @@ fn copies_are_compared_while_one_is_open() {
 }
 
 #[test]
-fn calls_that_wait_are_bounded() {
+fn queued_requests_are_bounded() {
     let (mut world, owner) = all();
     let of = world.began(owner);
     let steps: Vec<RequestId> = (0..40).map(|key| world.step(owner, of, insert(key))).collect();
@@ -607,7 +611,7 @@ fn calls_that_wait_are_bounded() {
 }
 
 #[test]
-fn of_those_that_are_finished_and_those_that_fail_at_their_end_each_is_told_once() {
+fn transaction_ids_are_unique_and_old_outcomes_are_forgotten() {
     let (mut world, owner) = all();
     let names: Vec<TransactionId> = (0..100)
         .map(|key| {
@@ -619,9 +623,9 @@ fn of_those_that_are_finished_and_those_that_fail_at_their_end_each_is_told_once
             of
         })
         .collect();
-    assert!(names.is_sorted_by(|a, b| a < b), "no name is given twice");
-    // Of those that ended long ago nothing is known but that they are not open.
+    assert!(names.is_sorted_by(|a, b| a < b), "ids are unique and increasing");
+    // For a transaction that ended long ago, the owner knows only that it is not open.
     let long_ago = world.finish(owner, names[0], None);
     world.settle();
-    lost(&world, long_ago, "does not know it");
+    lost(&world, long_ago, "does not know this transaction");
 }

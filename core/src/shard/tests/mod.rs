@@ -1,5 +1,5 @@
-//! Shards of three and two copies in a small world: the wire, the disks and the engines do only what
-//! a test says, or what a seed draws.
+//! Tests of a shard's copies in a deterministic harness. The network, disks and engines advance
+//! only when a test or a seeded schedule tells them to.
 
 mod explore;
 mod faults;

@@ -1,10 +1,12 @@
+//! Ownership transfer, new terms and caretakers.
+
 use super::super::*;
 use super::world::*;
 use crate::engine::{Transaction, Value};
 use crate::marks::reaches;
 
 #[test]
-fn the_preferred_node_becomes_the_owner_and_no_write_is_lost_on_the_way() {
+fn preferred_node_becomes_owner_without_losing_writes() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let preferred = world.other_than(owner);
     let first: Vec<RequestId> = (0..20).map(|key| world.write(owner, insert(key))).collect();
@@ -22,11 +24,11 @@ fn the_preferred_node_becomes_the_owner_and_no_write_is_lost_on_the_way() {
     }
     let term = world.at(preferred).log().term();
     world.run(6000);
-    assert_eq!(world.at(preferred).log().term(), term, "it stays there");
+    assert_eq!(world.at(preferred).log().term(), term, "ownership is stable");
 }
 
 #[test]
-fn a_hand_over_waits_for_what_the_next_owner_would_have_to_begin_anew() {
+fn transfer_waits_for_an_indivisible_statement() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let preferred = world.other_than(owner);
     let index = world.write(owner, sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)"));
@@ -40,7 +42,7 @@ fn a_hand_over_waits_for_what_the_next_owner_would_have_to_begin_anew() {
 }
 
 #[test]
-fn a_preferred_node_that_is_away_gets_the_shard_back_when_it_has_caught_up() {
+fn preferred_node_regains_ownership_after_catching_up() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let preferred = world.other_than(owner);
     let terms = Terms { preferred: Some(preferred), ..world.terms.clone() };
@@ -48,7 +50,7 @@ fn a_preferred_node_that_is_away_gets_the_shard_back_when_it_has_caught_up() {
     world.run(2000);
     world.kill(preferred, 0, false);
     world.run(2000);
-    let other = world.owner().expect("another owns it");
+    let other = world.owner().expect("a new owner");
     (0..50).for_each(|key| {
         world.write(other, insert(key));
     });
@@ -60,7 +62,7 @@ fn a_preferred_node_that_is_away_gets_the_shard_back_when_it_has_caught_up() {
 }
 
 #[test]
-fn an_owner_of_a_new_term_runs_nothing_before_its_own_entry_is_in_the_copy() {
+fn new_owner_applies_its_log_before_running_writes() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let next = world.other_than(owner);
     world.write(owner, insert(1));
@@ -69,19 +71,19 @@ fn an_owner_of_a_new_term_runs_nothing_before_its_own_entry_is_in_the_copy() {
     world.set_terms(terms);
     world.settle_but(&[next]);
     assert!(world.at(next).log().is_settled_leader());
-    // Its copy lacks the row: the same key again must fail, not slip in.
+    // Its copy has not applied the row yet. A duplicate key must still fail.
     let id = world.write(next, insert(1));
     world.settle();
     assert!(matches!(world.error(id), ShardError::Sql(_)), "{:?}", world.replies[&id]);
 }
 
 #[test]
-fn a_leader_that_does_not_know_what_is_committed_runs_nothing() {
+fn leader_runs_nothing_until_it_knows_the_commit_index() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.run(200);
     let next = world.other_than(owner);
     let third = [A, B, C].into_iter().find(|n| ![owner, next].contains(n)).unwrap();
-    // The entry reaches one of the others only, and its owner dies.
+    // The entry reaches only one follower, and then the owner crashes.
     world.write(owner, insert(1));
     world.step_engine(owner);
     while world.deliver(owner, next) {}
@@ -104,7 +106,7 @@ fn a_leader_that_does_not_know_what_is_committed_runs_nothing() {
         }
     }
     assert!(world.at(next).log().is_leader() && !world.at(next).log().is_settled_leader());
-    // The row may be committed; its own copy does not have it yet.
+    // The row may be committed, but the new leader has not applied it yet.
     let id = world.write(next, insert(1));
     while world.step_engine(next) {}
     world.settle();
@@ -113,13 +115,13 @@ fn a_leader_that_does_not_know_what_is_committed_runs_nothing() {
 }
 
 #[test]
-fn what_was_run_in_an_earlier_term_is_not_appended_in_a_later_one() {
+fn batch_executed_in_an_earlier_term_is_not_appended() {
     reaches!(DeposedWhileRunning);
     let (mut world, owner) = World::led(&[A, B, C]);
     world.run(200);
     let others: Vec<NodeId> = [A, B, C].into_iter().filter(|n| *n != owner).collect();
-    // Its engine is slow: it has not answered when the next owner does the same, and not when it
-    // owns the shard again.
+    // The engine is slow. It responds only after the next owner has inserted the same key and
+    // ownership has returned.
     let slow = world.write(owner, insert(1));
     others.iter().for_each(|other| world.cut(owner, *other));
     let without_engine = |world: &mut World, ms: u64| {
@@ -130,7 +132,7 @@ fn what_was_run_in_an_earlier_term_is_not_appended_in_a_later_one() {
         }
     };
     without_engine(&mut world, 2000);
-    let next = world.owner().expect("another owns it");
+    let next = world.owner().expect("a new owner");
     let id = world.write(next, insert(1));
     without_engine(&mut world, 100);
     assert!(matches!(world.replies[&id], Reply::Done { .. }));
@@ -152,7 +154,7 @@ fn static_owner(node: Option<NodeId>) -> Option<StaticOwner> {
 }
 
 #[test]
-fn a_caretaker_updates_and_deletes_but_inserts_nothing_and_names_the_owner() {
+fn caretaker_allows_updates_but_rejects_inserts_naming_the_owner() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let before = world.write(owner, insert(1));
     world.settle();
@@ -165,7 +167,7 @@ fn a_caretaker_updates_and_deletes_but_inserts_nothing_and_names_the_owner() {
     world.settle();
     let away = ShardError::OwnerAway { owner: "usa".to_owned() };
     assert_eq!(world.error(refused), away);
-    assert_eq!(world.error(mixed), away, "all of a transaction or nothing");
+    assert_eq!(world.error(mixed), away, "the transaction is rejected as a whole");
     assert!(matches!(world.replies[&update], Reply::Done { .. }));
     let read = world.read(owner, select(), Consistency::Linearizable);
     world.run(200);
@@ -177,11 +179,11 @@ fn a_caretaker_updates_and_deletes_but_inserts_nothing_and_names_the_owner() {
 }
 
 #[test]
-fn while_the_static_owner_is_there_an_insert_is_sent_on_and_not_refused() {
+fn insert_is_redirected_while_the_static_owner_is_reachable() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.run(200);
     let next = world.other_than(owner);
-    // It does not prefer the other one, so that it does not hand over.
+    // No preferred owner is set, so leadership is not transferred.
     world.set_terms(Terms { static_owner: static_owner(Some(next)), ..world.terms.clone() });
     let id = world.write(owner, insert(1));
     world.settle();
@@ -192,9 +194,13 @@ fn while_the_static_owner_is_there_an_insert_is_sent_on_and_not_refused() {
         }
     }
     world.run(1500);
-    let leader = world.owner().expect("two of three");
+    let leader = world.owner().expect("two of three voters elect a leader");
     let id = world.write(leader, insert(1));
     world.settle();
     let away = ShardError::OwnerAway { owner: "usa".to_owned() };
-    assert_eq!(world.error(id), away, "the configuration does not know yet that it is gone");
+    assert_eq!(
+        world.error(id),
+        away,
+        "the owner is unreachable although the configuration still lists it"
+    );
 }

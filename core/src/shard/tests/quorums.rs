@@ -1,3 +1,5 @@
+//! Write quorums, and the outcome of writes whose owner is deposed.
+
 use std::time::Duration;
 
 use super::super::*;
@@ -13,7 +15,7 @@ fn with_quorum(voters: &[NodeId], write_quorum: QuorumRule) -> (World, NodeId) {
 }
 
 #[test]
-fn a_write_quorum_counts_voters() {
+fn write_quorum_counts_voters() {
     let cases = [
         (QuorumRule::Majority, 1, 1),
         (QuorumRule::Majority, 2, 2),
@@ -29,10 +31,10 @@ fn a_write_quorum_counts_voters() {
 }
 
 #[test]
-fn of_two_copies_one_alone_does_not_write_and_says_who_is_missing() {
+fn one_of_two_copies_rejects_writes_and_names_the_missing_voter() {
     let (mut world, owner) = with_quorum(&[A, B], QuorumRule::Majority);
     let other = world.other_than(owner);
-    // The tie-breaker goes on leading; it could commit by itself.
+    // The tie-breaker keeps leading and could commit on its own.
     let (tie, gone) = if owner == A { (owner, other) } else { (other, owner) };
     world.kill(gone, 0, false);
     world.run(3000);
@@ -50,7 +52,7 @@ fn of_two_copies_one_alone_does_not_write_and_says_who_is_missing() {
 }
 
 #[test]
-fn a_number_lets_the_tie_breaker_write_alone() {
+fn write_quorum_of_one_lets_the_tie_breaker_write_alone() {
     let (mut world, owner) = with_quorum(&[A, B], QuorumRule::Count(1));
     let gone = if owner == A { world.other_than(owner) } else { owner };
     world.kill(gone, 0, false);
@@ -62,7 +64,7 @@ fn a_number_lets_the_tie_breaker_write_alone() {
 }
 
 #[test]
-fn all_means_all_and_a_copy_lost_in_between_leaves_a_commit_below_the_quorum() {
+fn losing_a_copy_under_quorum_all_commits_below_quorum() {
     reaches!(BelowQuorum);
     let (mut world, owner) = with_quorum(&[A, B, C], QuorumRule::All);
     let id = world.write(owner, insert(1));
@@ -72,7 +74,7 @@ fn all_means_all_and_a_copy_lost_in_between_leaves_a_commit_below_the_quorum() {
     world.cut(owner, slow);
     let id = world.write(owner, insert(2));
     world.settle();
-    assert!(!world.replies.contains_key(&id), "committed, and not on all");
+    assert!(!world.replies.contains_key(&id), "committed, but not on all copies");
     assert!(world.keys(owner).contains(&2));
     world.run(5200);
     assert!(matches!(world.error(id), ShardError::CommittedBelowQuorum { .. }));
@@ -82,7 +84,7 @@ fn all_means_all_and_a_copy_lost_in_between_leaves_a_commit_below_the_quorum() {
 }
 
 #[test]
-fn asynchronous_means_answered_at_the_commit_never_before() {
+fn asynchronous_write_is_acknowledged_at_commit_and_not_before() {
     let (mut world, owner) = with_quorum(&[A, B, C], QuorumRule::All);
     let terms = Terms { asynchronous: true, ..world.terms.clone() };
     world.set_terms(terms);
@@ -96,7 +98,7 @@ fn asynchronous_means_answered_at_the_commit_never_before() {
 }
 
 #[test]
-fn an_owner_cut_off_with_an_open_batch_does_not_know_what_became_of_it() {
+fn partitioned_owner_reports_an_unknown_outcome() {
     reaches!(OpenUndone);
     let (mut world, owner) = World::led(&[A, B, C]);
     let others: Vec<NodeId> = [A, B, C].into_iter().filter(|n| *n != owner).collect();
@@ -104,8 +106,8 @@ fn an_owner_cut_off_with_an_open_batch_does_not_know_what_became_of_it() {
     let id = world.write(owner, insert(1));
     world.run(6000);
     assert_eq!(world.error(id), ShardError::OutcomeUnknown);
-    assert!(!world.keys(owner).contains(&1), "what was open is undone");
-    let next = world.owner().expect("the others go on");
+    assert!(!world.keys(owner).contains(&1), "the open batch is rolled back");
+    let next = world.owner().expect("the majority elects an owner");
     let id = world.write(next, insert(2));
     world.settle();
     assert!(matches!(world.replies[&id], Reply::Done { .. }));
@@ -115,12 +117,12 @@ fn an_owner_cut_off_with_an_open_batch_does_not_know_what_became_of_it() {
 }
 
 #[test]
-fn an_entry_that_the_next_owner_commits_is_answered_as_done_by_the_one_that_ran_it() {
+fn old_owner_acknowledges_an_entry_that_its_successor_commits() {
     reaches!(CommittedAfterAll);
     let (mut world, owner) = World::led(&[A, B, C]);
     let id = world.write(owner, insert(1));
     world.step_engine(owner);
-    // The entry reaches the others, their answers are lost, and one of them is elected.
+    // The entry reaches the followers, their responses are lost, and one of them is elected.
     let others: Vec<NodeId> = [A, B, C].into_iter().filter(|n| *n != owner).collect();
     for other in &others {
         while world.deliver(owner, *other) {}
@@ -137,7 +139,7 @@ fn an_entry_that_the_next_owner_commits_is_answered_as_done_by_the_one_that_ran_
 }
 
 #[test]
-fn what_a_tie_breaker_commits_alone_waits_for_the_majority_that_is_asked_for() {
+fn tie_breaker_commit_waits_for_the_majority_write_quorum() {
     let (mut world, owner) = with_quorum(&[A, B], QuorumRule::Majority);
     if owner != A {
         let terms = Terms { preferred: Some(A), ..world.terms.clone() };
@@ -154,13 +156,13 @@ fn what_a_tie_breaker_commits_alone_waits_for_the_majority_that_is_asked_for() {
 }
 
 #[test]
-fn a_new_owner_waits_a_moment_for_the_others_before_it_says_that_they_are_missing() {
+fn new_owner_waits_before_reporting_missing_voters() {
     let (mut world, owner) = with_quorum(&[A, B, C], QuorumRule::All);
     world.run(500);
     let next = world.other_than(owner);
     let third = [A, B, C].into_iter().find(|n| ![owner, next].contains(n)).unwrap();
     world.set_terms(Terms { preferred: Some(next), ..world.terms.clone() });
-    // What the third one answers comes late.
+    // The third voter's responses are delayed.
     for _ in 0..200 {
         if world.at(next).log().is_settled_leader() {
             break;
@@ -184,14 +186,14 @@ fn a_new_owner_waits_a_moment_for_the_others_before_it_says_that_they_are_missin
 }
 
 #[test]
-fn a_transaction_that_failed_in_a_batch_below_the_quorum_is_told_of_its_failure() {
+fn failed_transaction_in_a_batch_below_quorum_gets_its_own_error() {
     let (mut world, owner) = with_quorum(&[A, B, C], QuorumRule::All);
     let first = world.write(owner, insert(1));
     world.settle();
     assert!(matches!(world.replies[&first], Reply::Done { .. }));
     let slow = world.other_than(owner);
     world.cut(owner, slow);
-    // While one runs, the next two gather: they become one batch, in which the second fails.
+    // While the first write runs, the next two form one batch, whose second write fails.
     let before = world.write(owner, insert(2));
     let good = world.write(owner, insert(3));
     let bad = world.write(owner, insert(1));
@@ -202,7 +204,7 @@ fn a_transaction_that_failed_in_a_batch_below_the_quorum_is_told_of_its_failure(
     assert!(matches!(world.error(bad), ShardError::Sql(_)), "{:?}", world.error(bad));
 }
 
-/// All copies count, and logs let go at once of what all copies hold.
+/// A shard with write quorum `all` whose logs are compacted as early as possible.
 fn with_short_logs() -> (World, NodeId) {
     let (mut world, _) = with_quorum(&[A, B, C], QuorumRule::All);
     world.window = crate::storage::Window { entries_max: 3, bytes_max: usize::MAX };
@@ -214,28 +216,28 @@ fn with_short_logs() -> (World, NodeId) {
         world.start(node);
     }
     world.run(3000);
-    let owner = world.owner().expect("somebody leads");
+    let owner = world.owner().expect("an owner");
     (world, owner)
 }
 
-/// The server is taken out of the shard, and so much is written then that the logs begin behind `at`.
+/// Removes `gone` from the shard, then writes until the log is compacted past `at`.
 fn without(world: &mut World, owner: NodeId, gone: NodeId, at: Index) {
     let voters = [A, B, C].into_iter().filter(|node| *node != gone).collect();
     let half = crate::raft::Half { voters, tie_breaker: Some(owner) };
     let version = crate::ids::ConfigVersion(2);
     let change = crate::raft::Change { half, learners: std::collections::BTreeSet::new(), version };
-    world.with(owner, |shard, now| shard.change(now, change)).expect("it leads");
+    world.with(owner, |shard, now| shard.change(now, change)).expect("the owner leads");
     world.settle();
     for key in 100..120 {
         let later = world.write(owner, insert(key));
         world.settle();
         assert!(matches!(world.replies[&later], Reply::Done { .. }), "{:?}", world.replies[&later]);
     }
-    assert!(world.at(owner).log().snapshot().index > at, "the log begins behind it");
+    assert!(world.at(owner).log().snapshot().index > at, "the entry is compacted");
 }
 
 #[test]
-fn whoever_asks_again_is_not_told_that_a_later_membership_holds_what_its_own_does_not() {
+fn retry_is_not_acknowledged_by_a_later_membership() {
     let (mut world, owner) = with_short_logs();
     let session = world.session(owner);
     let once = |sequence| {
@@ -260,15 +262,15 @@ fn whoever_asks_again_is_not_told_that_a_later_membership_holds_what_its_own_doe
 }
 
 #[test]
-fn the_voters_of_its_entry_have_to_hold_a_write_even_when_the_log_has_let_go_of_both() {
+fn write_quorum_uses_the_entrys_membership_after_compaction() {
     let (mut world, owner) = with_short_logs();
     let slow = world.other_than(owner);
     world.cut(owner, slow);
     let id = world.write(owner, insert(1));
     world.settle();
-    assert!(!world.replies.contains_key(&id), "committed, and not on all");
+    assert!(!world.replies.contains_key(&id), "committed, but not on all copies");
     let at = world.at(owner).position().index;
-    // The one that is missing is taken out: all that follows is on all that are left.
+    // Remove the missing voter, so that later writes reach all remaining voters.
     without(&mut world, owner, slow, at);
     assert!(!world.replies.contains_key(&id), "{:?}", world.replies.get(&id));
     world.run(6000);
@@ -276,18 +278,18 @@ fn the_voters_of_its_entry_have_to_hold_a_write_even_when_the_log_has_let_go_of_
 }
 
 #[test]
-fn a_write_next_to_the_removal_of_a_voter_counts_the_copy_of_that_one() {
+fn write_during_voter_removal_counts_the_removed_voter() {
     let (mut world, _) = with_quorum(&[A, B], QuorumRule::Majority);
     let terms = Terms { preferred: Some(A), ..world.terms.clone() };
     world.set_terms(terms);
     world.run(8000);
     assert_eq!(world.owner(), Some(A));
-    // It runs while the change begins, so that both memberships govern it.
+    // The write runs as the change begins, so the joint membership governs it.
     let id = world.write(A, insert(1));
     let half = crate::raft::Half { voters: [A].into(), tie_breaker: Some(A) };
     let (learners, version) = (std::collections::BTreeSet::new(), crate::ids::ConfigVersion(2));
     let change = crate::raft::Change { half, learners, version };
-    world.with(A, |shard, now| shard.change(now, change)).expect("it leads");
+    world.with(A, |shard, now| shard.change(now, change)).expect("the owner leads");
     while world.step_engine(A) {}
     world.settle();
     assert!(!world.at(A).log().membership().contains(B));
@@ -299,17 +301,17 @@ fn a_write_next_to_the_removal_of_a_voter_counts_the_copy_of_that_one() {
 }
 
 #[test]
-fn an_entry_that_another_has_replaced_was_never_done_and_is_told_so() {
+fn overwritten_entry_is_reported_as_not_applied() {
     reaches!(AppendedInVain);
     let (mut world, owner) = World::led(&[A, B, C]);
     let others: Vec<NodeId> = [A, B, C].into_iter().filter(|n| *n != owner).collect();
     others.iter().for_each(|other| world.cut(owner, *other));
     let id = world.write(owner, insert(1));
     world.run(2000);
-    let next = world.owner().expect("the others go on");
+    let next = world.owner().expect("the majority elects an owner");
     world.write(next, insert(2));
     world.settle();
-    assert!(!world.replies.contains_key(&id), "nobody knows yet");
+    assert!(!world.replies.contains_key(&id), "the outcome is not known yet");
     world.cut.clear();
     world.run(1500);
     assert_eq!(world.error(id), ShardError::NotOwner { owner: Some(next) });

@@ -1,16 +1,18 @@
+//! Read consistency levels.
+
 use super::super::*;
 use super::world::*;
 use crate::engine::{Engine, Position};
 
 #[test]
-fn a_local_read_sees_what_the_copy_has_and_never_an_open_batch() {
+fn local_read_never_sees_an_open_batch() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.run(200);
     world.write(owner, insert(1));
     world.step_engine(owner);
     let id = world.read(owner, select(), Consistency::Local);
     while world.step_engine(owner) {}
-    assert!(world.rows(id)[0].rows.is_empty(), "it is not committed");
+    assert!(world.rows(id)[0].rows.is_empty(), "the batch is not committed");
     let other = world.other_than(owner);
     world.settle();
     world.run(200);
@@ -20,13 +22,13 @@ fn a_local_read_sees_what_the_copy_has_and_never_an_open_batch() {
 }
 
 #[test]
-fn a_reader_of_its_own_writes_waits_for_them() {
+fn read_with_a_position_waits_for_that_entry() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let slow = world.other_than(owner);
     world.settle();
     let id = world.write(owner, insert(1));
     world.settle_but(&[slow]);
-    let Reply::Done { at, .. } = world.replies[&id].clone() else { panic!("it is done") };
+    let Reply::Done { at, .. } = world.replies[&id].clone() else { panic!("the write failed") };
     let id = world.read(slow, select(), Consistency::AtLeast(at));
     world.run(200);
     assert_eq!(world.rows(id)[0].rows.len(), 1);
@@ -36,14 +38,16 @@ fn a_reader_of_its_own_writes_waits_for_them() {
     assert_eq!(world.error(id), ShardError::TimedOut);
 }
 
-/// Seed 8108033: a write is answered when its entry is committed, and its owner's copy has it a moment
-/// later.
+/// Seed 8108033: a write is acknowledged at the Raft commit, shortly before the owner's copy has
+/// it.
 #[test]
-fn who_names_an_entry_sees_no_less_at_the_owner_than_who_names_none() {
+fn read_with_a_position_is_as_fresh_as_a_local_read_at_the_owner() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let first = world.write(owner, insert(1));
     world.settle();
-    let Reply::Done { at: old, .. } = world.replies[&first].clone() else { panic!("it is done") };
+    let Reply::Done { at: old, .. } = world.replies[&first].clone() else {
+        panic!("the write failed")
+    };
     let second = world.write(owner, insert(2));
     world.step_engine(owner);
     world.run_but(200, &[owner]);
@@ -59,7 +63,7 @@ fn who_names_an_entry_sees_no_less_at_the_owner_than_who_names_none() {
 }
 
 #[test]
-fn a_linearizable_read_takes_the_word_of_a_quorum() {
+fn linearizable_read_requires_a_quorum() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.write(owner, insert(1));
     world.settle();
@@ -67,7 +71,7 @@ fn a_linearizable_read_takes_the_word_of_a_quorum() {
     let id = world.read(owner, select(), Consistency::Linearizable);
     world.settle();
     assert_eq!(world.rows(id)[0].rows.len(), 1);
-    // Cut off, it may have a successor: it must not answer from memory.
+    // A partitioned leader may have been replaced, so it must not answer from local state.
     others.iter().for_each(|other| world.cut(owner, *other));
     let id = world.read(owner, select(), Consistency::Linearizable);
     world.run(3000);
@@ -77,7 +81,7 @@ fn a_linearizable_read_takes_the_word_of_a_quorum() {
 }
 
 #[test]
-fn a_copy_that_is_not_online_serves_no_reads_of_its_own() {
+fn offline_copy_serves_no_local_reads() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let terms = Terms { online: false, ..world.terms.clone() };
     let other = world.other_than(owner);
@@ -87,7 +91,7 @@ fn a_copy_that_is_not_online_serves_no_reads_of_its_own() {
 }
 
 #[test]
-fn many_reads_ask_the_quorum_once() {
+fn concurrent_reads_share_a_read_index_round() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.settle();
     let ids: Vec<RequestId> =
@@ -100,7 +104,7 @@ fn many_reads_ask_the_quorum_once() {
 }
 
 #[test]
-fn a_linearizable_read_waits_until_the_copy_has_what_it_must_see() {
+fn linearizable_read_waits_for_the_read_index_to_be_applied() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.run(200);
     let next = world.other_than(owner);
@@ -118,14 +122,14 @@ fn a_linearizable_read_waits_until_the_copy_has_what_it_must_see() {
 }
 
 #[test]
-fn who_reads_does_not_wait_for_a_long_batch_when_a_server_goes_meanwhile() {
+fn membership_change_during_a_long_batch_does_not_block_reads() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.run(200);
     world.write(owner, sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)"));
     let half = crate::raft::Half { voters: [owner].into(), tie_breaker: Some(owner) };
     let version = crate::ids::ConfigVersion(2);
     let change = Change { half, learners: std::collections::BTreeSet::new(), version };
-    world.with(owner, |shard, now| shard.change(now, change)).expect("it leads");
+    world.with(owner, |shard, now| shard.change(now, change)).expect("the owner leads");
     world.settle_but(&[owner]);
     world.read(owner, select(), Consistency::Linearizable);
     world.settle_but(&[owner]);
@@ -134,14 +138,14 @@ fn who_reads_does_not_wait_for_a_long_batch_when_a_server_goes_meanwhile() {
 }
 
 #[test]
-fn a_copy_that_holds_what_its_log_lacks_knows_the_tokens_of_it() {
+fn copy_ahead_of_its_log_accepts_tokens_for_its_content() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let other = world.other_than(owner);
     let id = world.write(owner, insert(1));
     world.run(500);
     let Reply::Done { at, .. } = world.replies[&id].clone() else { panic!("written") };
     world.kill(other, usize::MAX, false);
-    // The disk has lost the end of the log: what is in the copy was made durable apart from it.
+    // The end of the log is lost, while the copy was synced independently.
     let log = &mut world.hosts.get_mut(&other).unwrap().disk;
     log.entries.retain(|entry| entry.index < at.index);
     log.hard_state.commit = at.index.previous();
@@ -155,12 +159,12 @@ fn a_copy_that_holds_what_its_log_lacks_knows_the_tokens_of_it() {
 }
 
 #[test]
-fn whoever_names_an_entry_that_is_not_committed_yet_sees_it_or_nothing() {
+fn read_with_an_uncommitted_position_waits_for_that_entry() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let first = world.write(owner, insert(1));
     world.settle();
     let Reply::Done { at, .. } = world.replies[&first].clone() else { panic!("written") };
-    // By chance the next entry bears the name that an entry of another cluster had.
+    // The next entry happens to have the same position as a token from another cluster.
     let named = Position { index: at.index.next(), ..at };
     let read = world.read(owner, select(), Consistency::Holding(named));
     world.write(owner, insert(2));
@@ -171,21 +175,22 @@ fn whoever_names_an_entry_that_is_not_committed_yet_sees_it_or_nothing() {
     }
 }
 
-/// Seed 8623046: an owner's copy was fetched anew by order, and was behind the one that it replaced.
+/// Seed 8623046: an operator resynced an owner's copy, and the new copy was older than the old one.
 #[test]
-fn a_read_of_the_copy_that_took_the_place_of_a_newer_one_is_not_answered() {
+fn query_on_an_older_replacement_copy_is_rejected() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.write(owner, insert(1));
     world.settle();
     let mut older = world.hosts[&owner].engine.clone();
     older.kill();
-    older.sync().expect("it does not fail");
-    let base = world.at(owner).base_at(older.position()).expect("the log holds it");
+    older.sync().expect("the sync succeeds");
+    let base = world.at(owner).base_at(older.position()).expect("the log contains the position");
     let second = world.write(owner, insert(2));
     world.settle();
-    let Reply::Done { at, .. } = world.replies[&second].clone() else { panic!("it is done") };
+    let Reply::Done { at, .. } = world.replies[&second].clone() else { panic!("the write failed") };
     let id = world.read(owner, select(), Consistency::AtLeast(at));
-    let query = world.hosts.get_mut(&owner).unwrap().calls.pop_front().expect("it is asked");
+    let query =
+        world.hosts.get_mut(&owner).unwrap().calls.pop_front().expect("the query was submitted");
     assert!(matches!(query.what, CallKind::Query(..)));
     let generation = world.at(owner).next_generation();
     assert!(world.with(owner, |shard, now| shard.install(now, generation, base)));
@@ -198,5 +203,5 @@ fn a_read_of_the_copy_that_took_the_place_of_a_newer_one_is_not_answered() {
     assert!(matches!(world.error(id), ShardError::Unavailable(_)));
     let id = world.read(owner, select(), Consistency::AtLeast(at));
     world.settle();
-    assert_eq!(world.rows(id)[0].rows.len(), 2, "it has come to it");
+    assert_eq!(world.rows(id)[0].rows.len(), 2, "the copy has caught up");
 }

@@ -1,4 +1,4 @@
-//! What a log keeps in memory and on disk, and for whom.
+//! Log retention in memory and on disk.
 
 use std::time::Duration;
 
@@ -8,17 +8,17 @@ use crate::marks::reaches;
 use crate::raft::{Snapshot, Unreadable};
 use crate::storage::{RecoveredLog, Window};
 
-/// A world whose logs keep three entries in memory, and let go of nothing on disk.
+/// A shard whose logs keep three entries in memory and are never compacted.
 fn narrow() -> (World, NodeId) {
     let (mut world, _) = World::led(&[A, B, C]);
     world.window = Window { entries_max: 3, bytes_max: usize::MAX };
     restart(&mut world);
     world.run(3000);
-    let owner = world.owner().expect("somebody leads");
+    let owner = world.owner().expect("an owner");
     (world, owner)
 }
 
-/// A world whose logs let go of whatever they may.
+/// A shard whose logs are compacted as early as possible.
 fn sparing(change: impl FnOnce(&mut ShardLimits)) -> (World, NodeId) {
     let (mut world, _) = World::led(&[A, B, C]);
     world.window = Window { entries_max: 3, bytes_max: usize::MAX };
@@ -28,7 +28,7 @@ fn sparing(change: impl FnOnce(&mut ShardLimits)) -> (World, NodeId) {
     change(&mut world.limits);
     restart(&mut world);
     world.run(3000);
-    let owner = world.owner().expect("somebody leads");
+    let owner = world.owner().expect("an owner");
     (world, owner)
 }
 
@@ -51,11 +51,11 @@ fn base(world: &World, node: NodeId) -> Index {
 }
 
 #[test]
-fn a_copy_that_is_far_behind_its_log_when_it_is_opened_reads_it_back_from_the_disk() {
+fn lagging_copy_replays_its_log_from_disk() {
     let (mut world, owner) = narrow();
     let other = world.other_than(owner);
     write(&mut world, owner, 0..40);
-    // Nothing of it was durable in the copy; all of it is in the log.
+    // None of the writes were synced in the copy, but all are in the log.
     world.kill(other, usize::MAX, true);
     assert_eq!(world.keys(other).len(), 0);
     world.start(other);
@@ -67,7 +67,7 @@ fn a_copy_that_is_far_behind_its_log_when_it_is_opened_reads_it_back_from_the_di
 }
 
 #[test]
-fn a_copy_that_fails_while_entries_are_read_for_it_goes_on_from_where_it_is() {
+fn copy_that_fails_during_replay_resumes_from_its_position() {
     let (mut world, owner) = narrow();
     let other = world.other_than(owner);
     write(&mut world, owner, 0..20);
@@ -75,7 +75,7 @@ fn a_copy_that_fails_while_entries_are_read_for_it_goes_on_from_where_it_is() {
     world.start(other);
     for _ in 0..5 {
         world.step_engine(other);
-        let fault = crate::engine::Fault::Io("as told".to_owned());
+        let fault = crate::engine::Fault::Io("injected".to_owned());
         world.hosts.get_mut(&other).unwrap().engine.fail = Some(fault);
         world.run(60);
         world.hosts.get_mut(&other).unwrap().engine.fail = None;
@@ -86,26 +86,27 @@ fn a_copy_that_fails_while_entries_are_read_for_it_goes_on_from_where_it_is() {
 }
 
 #[test]
-fn a_copy_whose_log_cannot_be_read_back_stops_and_says_so() {
+fn unreadable_log_entry_stops_the_copy_and_is_reported() {
     let (mut world, owner) = narrow();
     let other = world.other_than(owner);
     write(&mut world, owner, 0..20);
     world.kill(other, usize::MAX, true);
     world.start(other);
     world.step_engine(other);
-    let read = world.hosts.get_mut(&other).unwrap().wanted.pop_front().expect("it reads");
+    let read =
+        world.hosts.get_mut(&other).unwrap().wanted.pop_front().expect("a log read was requested");
     let index = read.from.next();
     world.with(other, |shard, now| shard.log_read(now, read.id, Err(Unreadable { index })));
     assert!(world.at(other).broken().is_some());
     assert_eq!(world.with(other, |shard, _| shard.take_unreadable()), Some(index));
-    assert_eq!(world.with(other, |shard, _| shard.take_unreadable()), None, "told once");
-    // Its log goes on.
+    assert_eq!(world.with(other, |shard, _| shard.take_unreadable()), None, "reported only once");
+    // Its Raft log keeps replicating.
     world.run(500);
     assert_eq!(world.at(other).log().commit(), world.at(owner).log().commit());
 }
 
 #[test]
-fn whoever_lacks_an_unreadable_entry_that_changes_no_copy_gets_one_all_the_same() {
+fn peer_missing_an_unreadable_empty_entry_gets_a_full_sync() {
     reaches!(UnreadableSteppedOver);
     let (mut world, owner) = narrow();
     let other = world.other_than(owner);
@@ -113,7 +114,7 @@ fn whoever_lacks_an_unreadable_entry_that_changes_no_copy_gets_one_all_the_same(
     let stands = world.at(owner).log().commit();
     let voters = [A, B, C].into_iter().filter(|node| *node != other);
     voters.for_each(|node| world.cut(other, node));
-    // Entries that change no copy, more of them than are in memory.
+    // Entries without content, more than fit in memory.
     for _ in 0..6 {
         world.mark(owner);
         world.settle();
@@ -124,20 +125,20 @@ fn whoever_lacks_an_unreadable_entry_that_changes_no_copy_gets_one_all_the_same(
     world.cut.clear();
     world.run(1000);
     assert_eq!(world.at(other).log().wanted(), Some(lost));
-    assert!(!world.copy_to(other), "no copy stands there");
+    assert!(!world.copy_to(other), "no copy has reached that position");
     for _ in 0..3 {
         world.with(owner, |shard, now| shard.bring_copies_to(now, lost));
         world.settle();
     }
     assert_eq!(world.at(owner).log().commit(), last.next(), "one entry, and no more");
-    assert!(world.copy_to(other), "now there is one");
+    assert!(world.copy_to(other), "a copy has now reached that position");
     world.run(1000);
     assert_eq!(world.at(other).applied(), last.next());
     assert_eq!(world.keys(other).len(), 5);
 }
 
 #[test]
-fn a_copy_that_cannot_read_an_entry_back_does_not_take_one_that_has_to_read_it_too() {
+fn replacement_copy_must_include_the_unreadable_entry() {
     let (mut world, owner) = narrow();
     let other = world.other_than(owner);
     for _ in 0..6 {
@@ -154,8 +155,8 @@ fn a_copy_that_cannot_read_an_entry_back_does_not_take_one_that_has_to_read_it_t
 }
 
 #[test]
-fn a_log_never_begins_behind_what_is_durable_in_its_copy() {
-    // The world checks it at every step. Here the copies are made durable only on demand.
+fn log_is_never_compacted_past_the_sync_point() {
+    // The harness checks this at every step. Here the copies sync only every ten entries.
     let (mut world, owner) = sparing(|limits| limits.sync_after = 10);
     for key in 0..60 {
         world.write(owner, insert(key));
@@ -164,8 +165,8 @@ fn a_log_never_begins_behind_what_is_durable_in_its_copy() {
             assert!(base(&world, node) <= world.at(node).synced().index);
         }
     }
-    assert!(base(&world, owner) > Index(30), "it is compacted nevertheless");
-    // Killed, a copy holds more than what is durable in it. It does not take the one for the other.
+    assert!(base(&world, owner) > Index(30), "the log is still compacted");
+    // After a crash the copy contains unsynced entries, which must not count as durable.
     let other = world.other_than(owner);
     world.kill(other, usize::MAX, false);
     world.start(other);
@@ -178,7 +179,7 @@ fn a_log_never_begins_behind_what_is_durable_in_its_copy() {
 }
 
 #[test]
-fn what_is_held_for_a_peer_stays_until_it_is_let_go_of_or_the_time_is_up() {
+fn hold_retains_entries_until_released_or_expired() {
     let (mut world, owner) = sparing(|_| {});
     write(&mut world, owner, 0..10);
     let peer = NodeId(9);
@@ -193,18 +194,18 @@ fn what_is_held_for_a_peer_stays_until_it_is_let_go_of_or_the_time_is_up() {
     let next = base(&world, owner);
     assert!(next > Index(from.0 + 15));
     let gone = world.with(owner, |shard, now| shard.hold(now, peer, from, until));
-    assert!(!gone, "what is gone cannot be held");
+    assert!(!gone, "compacted entries cannot be held");
     assert!(world.with(owner, |shard, now| shard.hold(now, peer, next, until)));
     world.run(1000);
     write(&mut world, owner, 31..40);
     assert_eq!(base(&world, owner), next);
     world.run(1500);
     write(&mut world, owner, 40..41);
-    assert!(base(&world, owner) > Index(next.0 + 5), "the time is up");
+    assert!(base(&world, owner) > Index(next.0 + 5), "the hold has expired");
 }
 
 #[test]
-fn holds_are_bounded_and_a_peer_has_one() {
+fn holds_are_bounded_and_one_per_peer() {
     reaches!(HoldRefused);
     let (mut world, owner) = sparing(|limits| limits.holds_max = 2);
     let until = world.now + Duration::from_secs(60);
@@ -213,12 +214,12 @@ fn holds_are_bounded_and_a_peer_has_one() {
         world.with(owner, |shard, now| shard.hold(now, NodeId(peer), index, until))
     };
     assert!(hold(10, last) && hold(11, last) && !hold(12, last));
-    assert!(hold(10, last.next()), "in place of its own");
+    assert!(hold(10, last.next()), "replaces the peer's own hold");
 }
 
 #[test]
-fn a_log_keeps_so_many_bytes_and_what_is_young() {
-    // Each entry takes some fifty bytes.
+fn log_is_retained_by_size_and_age() {
+    // Each entry is about 50 bytes.
     let (mut world, owner) = sparing(|limits| limits.retain_bytes = 1000);
     write(&mut world, owner, 0..100);
     let kept = world.at(owner).log().last_index().0 - base(&world, owner).0;
@@ -228,22 +229,22 @@ fn a_log_keeps_so_many_bytes_and_what_is_young() {
     assert_eq!(base(&world, owner), Index::ZERO);
     world.run(12_000);
     write(&mut world, owner, 100..101);
-    assert!(base(&world, owner) > Index(80), "grown old");
+    assert!(base(&world, owner) > Index(80), "old entries are compacted");
     let (mut world, owner) = sparing(|limits| {
         limits.retain_age = Duration::from_secs(1000);
         limits.retain_bytes_max = 2000;
     });
     write(&mut world, owner, 0..200);
     let kept = world.at(owner).log().last_index().0 - base(&world, owner).0;
-    assert!((10..80).contains(&kept), "{kept} entries kept: young, and too many");
+    assert!((10..80).contains(&kept), "{kept} entries kept; the size limit overrides the age");
 }
 
 #[test]
-fn logs_that_share_a_disk_with_very_many_keep_less() {
+fn many_shards_reduce_retention_on_disk() {
     let (mut world, owner) = sparing(|limits| limits.retain_bytes = 64 << 20);
     write(&mut world, owner, 0..100);
     assert_eq!(base(&world, owner), Index::ZERO);
-    // That leaves each of them a thousand bytes.
+    // This leaves each log 1,000 bytes.
     let terms = Terms { shards_here: (4 << 30) / 1000, ..world.terms.clone() };
     world.set_terms(terms);
     write(&mut world, owner, 100..200);
@@ -252,11 +253,11 @@ fn logs_that_share_a_disk_with_very_many_keep_less() {
 }
 
 #[test]
-fn logs_that_share_the_memory_with_very_many_keep_less_there() {
+fn many_shards_reduce_retention_in_memory() {
     let (mut world, owner) = World::led(&[A, B, C]);
     write(&mut world, owner, 0..100);
     let all = world.at(owner).log().window_bytes();
-    // That leaves each of them ten entries.
+    // This leaves each log ten entries.
     let terms = Terms { shards_here: 64 * 800, ..world.terms.clone() };
     world.set_terms(terms);
     for node in [A, B, C] {
@@ -268,12 +269,12 @@ fn logs_that_share_the_memory_with_very_many_keep_less_there() {
 }
 
 #[test]
-fn a_leader_keeps_what_a_member_in_reach_lacks_but_not_without_bound() {
+fn leader_retains_entries_for_a_slow_follower_up_to_a_limit() {
     let (mut world, owner) = sparing(|limits| limits.retain_bytes_max = 4000);
     let slow = world.other_than(owner);
     let third = [A, B, C].into_iter().find(|n| *n != owner && *n != slow).unwrap();
     write(&mut world, owner, 0..5);
-    // It answers heartbeats, and nothing else comes through.
+    // The slow follower receives only heartbeats.
     let keep_slow = |world: &mut World, keys: std::ops::Range<i64>| {
         for key in keys {
             world.write(owner, insert(key));
@@ -297,20 +298,24 @@ fn a_leader_keeps_what_a_member_in_reach_lacks_but_not_without_bound() {
     keep_slow(&mut world, 5..30);
     let held = world.at(slow).log().last_index();
     assert!(world.at(owner).log().commit() > Index(held.0 + 20));
-    assert!(base(&world, owner) <= held, "{} is kept for it", held);
-    assert!(base(&world, third) > held, "only the leader knows of it");
+    assert!(
+        base(&world, owner) <= held,
+        "entries after {} are retained for the slow follower",
+        held
+    );
+    assert!(base(&world, third) > held, "only the leader tracks the slow follower");
     keep_slow(&mut world, 30..200);
     assert!(base(&world, owner) > held, "too far behind");
 }
 
 #[test]
-fn a_copy_is_made_durable_when_many_bytes_were_given_to_it() {
+fn copy_syncs_after_enough_bytes() {
     let (mut world, _) = World::led(&[A, B, C]);
     world.limits.sync_after = 1_000_000;
     world.limits.sync_after_bytes = 100;
     restart(&mut world);
     world.run(3000);
-    let owner = world.owner().expect("somebody leads");
+    let owner = world.owner().expect("an owner");
     write(&mut world, owner, 0..50);
     world.run(30);
     for node in [A, B, C] {
@@ -320,15 +325,15 @@ fn a_copy_is_made_durable_when_many_bytes_were_given_to_it() {
 }
 
 #[test]
-fn what_is_in_a_copy_is_known_to_be_committed_when_nobody_else_can_tell() {
+fn commit_index_is_recovered_from_the_copy() {
     let (mut world, _) = World::led(&[A, B, C]);
-    let owner = world.owner().expect("somebody leads");
+    let owner = world.owner().expect("an owner");
     write(&mut world, owner, 0..5);
     world.run(500);
     let held = world.at(owner).applied();
     for node in [A, B, C] {
         world.kill(node, usize::MAX, false);
-        // The commit index is written along with what comes next: nothing came.
+        // The commit index is persisted only with the next write, and there was none.
         world.hosts.get_mut(&node).unwrap().disk.hard_state.commit = Index(1);
     }
     world.start(owner);
@@ -338,7 +343,7 @@ fn what_is_in_a_copy_is_known_to_be_committed_when_nobody_else_can_tell() {
 }
 
 #[test]
-fn a_copy_that_the_log_begins_behind_by_now_does_not_take_the_live_ones_place() {
+fn replacement_behind_the_compacted_log_is_rejected() {
     reaches!(InstallRefused);
     let (mut world, owner) = sparing(|limits| limits.sync_after = 10);
     let fetched = world.at(owner).base_at(Position::default());
@@ -350,19 +355,19 @@ fn a_copy_that_the_log_begins_behind_by_now_does_not_take_the_live_ones_place() 
     assert!(base(&world, owner) > fetched.index);
     let generation = world.at(owner).next_generation();
     assert!(!world.with(owner, |shard, now| shard.install(now, generation, fetched.clone())));
-    assert!(world.at(owner).is_open(), "it goes on with what it has");
+    assert!(world.at(owner).is_open(), "the live copy stays open");
     world.settle();
     assert_eq!(world.keys(owner).len(), 60);
 }
 
-/// It takes the place of the live one.
+/// Installs a replacement copy at `base`. Returns whether it was accepted.
 fn takes_its_place(world: &mut World, node: NodeId, base: Snapshot) -> bool {
     let generation = world.at(node).next_generation();
     world.with(node, |shard, now| shard.install(now, generation, base))
 }
 
 #[test]
-fn a_log_is_kept_for_a_copy_that_takes_the_place_of_one_that_held_more() {
+fn log_is_retained_for_an_older_replacement_copy() {
     let (mut world, owner) = sparing(|_| {});
     write(&mut world, owner, 0..10);
     let (fetched, engine) = sent(&world.hosts[&owner]);
@@ -372,7 +377,7 @@ fn a_log_is_kept_for_a_copy_that_takes_the_place_of_one_that_held_more() {
     assert!(world.at(owner).synced().index > fetched.index);
     world.hosts.get_mut(&owner).unwrap().engine = engine;
     assert!(takes_its_place(&mut world, owner, fetched.clone()));
-    // Nobody else needs them any more, and the log is looked at before the copy is opened.
+    // No peer needs the entries now, and compaction runs before the new copy is opened.
     world.with(owner, |shard, now| {
         shard.release(peer);
         shard.tick(now);
@@ -384,7 +389,7 @@ fn a_log_is_kept_for_a_copy_that_takes_the_place_of_one_that_held_more() {
 }
 
 #[test]
-fn a_copy_from_before_a_file_became_the_content_does_not_take_the_live_ones_place() {
+fn replacement_from_before_a_restore_is_rejected() {
     reaches!(InstallRefused);
     let (mut world, owner) = narrow();
     write(&mut world, owner, 0..5);
@@ -394,8 +399,8 @@ fn a_copy_from_before_a_file_became_the_content_does_not_take_the_live_ones_plac
         shard.restore.placed = Some((StageId::default(), placed));
         shard.restore_is_recorded();
     });
-    assert!(!takes_its_place(&mut world, owner, fetched), "the file is gone");
-    assert!(world.at(owner).is_open(), "it goes on with what it has");
+    assert!(!takes_its_place(&mut world, owner, fetched), "the restore's staged file is gone");
+    assert!(world.at(owner).is_open(), "the live copy stays open");
     write(&mut world, owner, 5..8);
     let (fetched, engine) = sent(&world.hosts[&owner]);
     world.hosts.get_mut(&owner).unwrap().engine = engine;
@@ -405,20 +410,20 @@ fn a_copy_from_before_a_file_became_the_content_does_not_take_the_live_ones_plac
 }
 
 #[test]
-fn what_is_durable_in_a_copy_in_order_is_the_least_that_takes_its_place() {
+fn replacement_of_a_healthy_copy_must_reach_its_sync_point() {
     let (mut world, owner) = sparing(|limits| limits.sync_after = 10);
     write(&mut world, owner, 0..35);
     let (synced, held) = (world.at(owner).synced().index, world.at(owner).position().index);
     assert!(synced < held);
     assert_eq!(world.at(owner).least_successor(), synced);
-    // Of what it finds at its start it does not know how much of it was synced.
+    // After a restart the copy does not know how much of its content was synced.
     restart(&mut world);
     world.run(3000);
     assert!(world.at(owner).least_successor() >= held);
 }
 
 #[test]
-fn a_copy_that_survived_without_its_log_gives_way_to_none_that_holds_less() {
+fn copy_that_lost_its_log_is_not_replaced_by_an_older_one() {
     let (mut world, owner) = sparing(|limits| limits.sync_after = 10);
     let other = world.other_than(owner);
     write(&mut world, owner, 0..35);
@@ -427,11 +432,12 @@ fn a_copy_that_survived_without_its_log_gives_way_to_none_that_holds_less() {
     world.kill(other, usize::MAX, false);
     let disk = &mut world.hosts.get_mut(&other).expect("a host").disk;
     *disk = RecoveredLog { copy: disk.copy, ..RecoveredLog::default() };
-    // Whoever leads next looks for the end of its log.
+    // Force an election, so that the new leader probes for the end of this log.
     world.kill(owner, usize::MAX, false);
     [owner, other].into_iter().for_each(|node| world.start(node));
     world.run(3000);
-    let wanted = world.at(other).log().wanted().expect("the owner's log begins behind its own");
+    let wanted =
+        world.at(other).log().wanted().expect("the owner's log is compacted past this log's end");
     assert!(wanted < held, "{wanted} {held}");
     assert_eq!(world.at(other).needs_copy(), Some(held));
 }

@@ -1,3 +1,5 @@
+//! Exactly-once execution within sessions.
+
 use std::time::Duration;
 
 use super::super::*;
@@ -10,9 +12,9 @@ fn once(session: SessionId, sequence: u64, acknowledged: u64) -> Delivery {
     Delivery::Once(Once { cluster: CLUSTER, log: LOG, session, sequence, acknowledged })
 }
 
-/// The value of a row, by whoever owns the shard.
+/// The value of a row on the current owner.
 fn value(world: &mut World, key: i64) -> Option<Value> {
-    let owner = world.owner().expect("somebody owns it");
+    let owner = world.owner().expect("an owner");
     world.hosts[&owner].engine.table("t").remove(&key)
 }
 
@@ -24,7 +26,7 @@ fn led_with_row() -> (World, NodeId, SessionId) {
 }
 
 #[test]
-fn a_request_that_comes_again_is_not_done_again_and_gets_the_answer_that_it_had() {
+fn retry_gets_the_cached_response_without_running_again() {
     reaches!(SessionReplayed);
     let (mut world, owner, session) = led_with_row();
     let first = world.send(owner, add(1, 1), once(session, 1, 0));
@@ -37,13 +39,13 @@ fn a_request_that_comes_again_is_not_done_again_and_gets_the_answer_that_it_had(
 }
 
 #[test]
-fn the_next_owner_knows_what_the_one_before_has_done() {
+fn new_owner_deduplicates_requests_of_the_previous_owner() {
     let (mut world, owner, session) = led_with_row();
     let first = world.send(owner, add(1, 1), once(session, 1, 0));
     world.settle();
     world.kill(owner, 0, true);
     world.run(3000);
-    let next = world.owner().expect("another owns it");
+    let next = world.owner().expect("a new owner");
     assert_ne!(next, owner);
     let again = world.send(next, add(1, 1), once(session, 1, 0));
     world.settle();
@@ -52,7 +54,7 @@ fn the_next_owner_knows_what_the_one_before_has_done() {
 }
 
 #[test]
-fn what_comes_again_while_the_first_waits_or_runs_is_done_once() {
+fn duplicate_of_a_running_request_is_applied_once() {
     let (mut world, owner, session) = led_with_row();
     let ids: Vec<RequestId> =
         (0..3).map(|_| world.send(owner, add(1, 1), once(session, 1, 0))).collect();
@@ -66,7 +68,7 @@ fn what_comes_again_while_the_first_waits_or_runs_is_done_once() {
 }
 
 #[test]
-fn what_comes_twice_while_another_runs_is_done_once() {
+fn duplicates_in_one_batch_are_applied_once() {
     reaches!(DuplicateInBatch);
     let (mut world, owner, session) = led_with_row();
     world.write(owner, insert(2));
@@ -78,7 +80,7 @@ fn what_comes_twice_while_another_runs_is_done_once() {
 }
 
 #[test]
-fn an_error_that_was_told_stays_the_answer_though_it_would_work_by_now() {
+fn cached_error_is_replayed_even_if_a_rerun_would_succeed() {
     let (mut world, owner, session) = led_with_row();
     let refused = world.send(owner, insert(1), once(session, 1, 0));
     world.settle();
@@ -98,7 +100,7 @@ fn an_error_that_was_told_stays_the_answer_though_it_would_work_by_now() {
 }
 
 #[test]
-fn what_changed_nothing_stays_the_answer_too() {
+fn response_of_a_write_without_changes_is_cached() {
     let (mut world, owner, session) = led_with_row();
     let none = world.send(owner, add(7, 1), once(session, 1, 0));
     world.settle();
@@ -112,7 +114,7 @@ fn what_changed_nothing_stays_the_answer_too() {
 }
 
 #[test]
-fn what_the_client_has_all_answers_of_is_let_go_of_and_never_done_again() {
+fn acknowledged_responses_are_dropped_and_never_rerun() {
     reaches!(Superseded);
     let (mut world, owner, session) = led_with_row();
     for sequence in 1..=20 {
@@ -121,7 +123,7 @@ fn what_the_client_has_all_answers_of_is_let_go_of_and_never_done_again() {
     }
     world.run(200);
     let notes = world.hosts[&owner].engine.noted().clone();
-    assert_eq!(notes.len(), 2, "the session, and whose copy it is");
+    assert_eq!(notes.len(), 2, "one session record and the identity record");
     assert!(notes.values().all(|note| note.len() < 100), "{notes:?}");
     let late = world.send(owner, add(1, 1), once(session, 3, 2));
     world.settle();
@@ -130,7 +132,7 @@ fn what_the_client_has_all_answers_of_is_let_go_of_and_never_done_again() {
 }
 
 #[test]
-fn requests_of_one_session_may_overtake_each_other() {
+fn session_requests_may_be_reordered() {
     let (mut world, owner, session) = led_with_row();
     for sequence in [3, 1, 2, 1, 3] {
         let id = world.send(owner, add(1, 1), once(session, sequence, 0));
@@ -141,11 +143,11 @@ fn requests_of_one_session_may_overtake_each_other() {
 }
 
 #[test]
-fn a_session_that_is_not_used_ends_by_the_time_of_the_log_and_then_runs_nothing() {
+fn unused_session_expires_in_log_time() {
     reaches!(SessionExpired);
     let (mut world, owner, session) = led_with_row();
     let used = world.session(owner);
-    // It comes with entries: with none it stands still, whatever the clocks say.
+    // Log time is carried by entries, so keep writing in another session.
     for sequence in 1..=70 {
         world.run(10_000);
         let id = world.send(owner, add(1, 1), once(used, sequence, sequence - 1));
@@ -160,12 +162,12 @@ fn a_session_that_is_not_used_ends_by_the_time_of_the_log_and_then_runs_nothing(
     world.run(200);
     for node in [A, B, C] {
         let noted = world.hosts[&node].engine.noted();
-        assert_eq!(noted.len(), 2, "{node:?} has forgotten it, and knows whose copy it is");
+        assert_eq!(noted.len(), 2, "{node:?} keeps only the live session and its identity record");
     }
 }
 
 #[test]
-fn sessions_that_nobody_uses_any_more_do_not_keep_others_from_opening_one() {
+fn expired_sessions_do_not_count_towards_the_limit() {
     let (mut world, _) = World::led(&[A, B, C]);
     world.limits.sessions_max = 2;
     world.limits.session_time_to_live = Duration::from_secs(5);
@@ -174,12 +176,12 @@ fn sessions_that_nobody_uses_any_more_do_not_keep_others_from_opening_one() {
         world.start(node);
     }
     world.run(3000);
-    let owner = world.owner().expect("somebody leads");
+    let owner = world.owner().expect("an owner");
     let old = [(); 2].map(|()| world.session(owner));
     let third = world.send(owner, Transaction::default(), Delivery::Opens);
     world.settle();
     assert_eq!(world.error(third), ShardError::Busy);
-    // Nothing is written meanwhile: only an entry takes them out of the table.
+    // Nothing is written meanwhile, and only an entry removes sessions from the table.
     world.run(5000);
     let new = [(); 2].map(|()| world.session(owner));
     assert!(new.iter().all(|session| !old.contains(session)));
@@ -188,12 +190,16 @@ fn sessions_that_nobody_uses_any_more_do_not_keep_others_from_opening_one() {
     assert_eq!(world.error(third), ShardError::Busy);
     for node in [A, B, C] {
         let noted = world.hosts[&node].engine.noted();
-        assert_eq!(noted.len(), 3, "{node:?} knows the two that live, and whose copy it is");
+        assert_eq!(
+            noted.len(),
+            3,
+            "{node:?} keeps only the two live sessions and its identity record"
+        );
     }
 }
 
 #[test]
-fn a_session_of_another_history_is_none_and_several_of_one_entry_differ() {
+fn session_ids_are_unique_and_unknown_ids_are_rejected() {
     let (mut world, owner, session) = led_with_row();
     let terms = SessionId { at: Position { term: crate::ids::Term(99), ..session.at }, ..session };
     let never = SessionId { number: 9, ..session };
@@ -222,7 +228,7 @@ fn a_session_of_another_history_is_none_and_several_of_one_entry_differ() {
 }
 
 #[test]
-fn sessions_outlive_restarts_of_all_and_come_with_a_full_copy() {
+fn sessions_survive_restarts_and_full_sync() {
     let (mut world, owner, session) = led_with_row();
     let gone = world.other_than(owner);
     world.kill(gone, 0, true);
@@ -235,7 +241,7 @@ fn sessions_outlive_restarts_of_all_and_come_with_a_full_copy() {
         world.start(node);
     }
     world.run(3000);
-    let owner = world.owner().expect("somebody owns it");
+    let owner = world.owner().expect("an owner");
     world.send(owner, add(1, 1), once(session, 1, 0));
     for key in 10..60 {
         world.write(owner, insert(key));
@@ -244,9 +250,9 @@ fn sessions_outlive_restarts_of_all_and_come_with_a_full_copy() {
     world.run(500);
     world.start(gone);
     world.run(1000);
-    assert!(world.copy_to(gone), "the log does not reach back so far");
+    assert!(world.copy_to(gone), "the log is compacted, so a full sync is needed");
     world.run(1000);
-    // All but the one with the full copy may go.
+    // Make the fully synced copy the owner.
     let third = [A, B, C].into_iter().find(|n| *n != gone && *n != owner).expect("a third");
     world.kill(owner, 0, false);
     world.run(3000);
@@ -263,7 +269,7 @@ fn sessions_outlive_restarts_of_all_and_come_with_a_full_copy() {
 }
 
 #[test]
-fn an_answer_that_is_too_long_to_keep_is_told_to_have_been_given() {
+fn oversized_response_is_replayed_as_already_done() {
     reaches!(AnswerNotKept);
     let (mut world, owner, session) = led_with_row();
     let text = Value::Text("x".repeat(70_000));
@@ -274,14 +280,14 @@ fn an_answer_that_is_too_long_to_keep_is_told_to_have_been_given() {
     let both = Transaction { statements: [vec![long], select().statements].concat() };
     let first = world.send(owner, both.clone(), once(session, 1, 0));
     world.settle();
-    let Reply::Done { at, .. } = world.replies[&first] else { panic!("it is done") };
+    let Reply::Done { at, .. } = world.replies[&first] else { panic!("the write failed") };
     let again = world.send(owner, both, once(session, 1, 0));
     world.settle();
     assert_eq!(world.error(again), ShardError::AlreadyDone { at });
 }
 
 #[test]
-fn answers_that_the_client_has_leave_room_for_the_next() {
+fn acknowledged_responses_free_cache_space() {
     let (mut world, owner, session) = led_with_row();
     for sequence in 1..5 {
         let text = Value::Text("x".repeat(40_000));
@@ -301,7 +307,7 @@ fn answers_that_the_client_has_leave_room_for_the_next() {
 }
 
 #[test]
-fn a_failure_that_is_too_long_to_keep_is_not_told_to_have_been_done() {
+fn oversized_error_is_not_replayed_as_success() {
     let (mut world, _) = World::led(&[A, B, C]);
     world.limits.session_bytes_max = 0;
     for node in [A, B, C] {
@@ -309,7 +315,7 @@ fn a_failure_that_is_too_long_to_keep_is_not_told_to_have_been_done() {
         world.start(node);
     }
     world.run(3000);
-    let owner = world.owner().expect("somebody leads");
+    let owner = world.owner().expect("an owner");
     let session = world.session(owner);
     let twice = [(); 2].map(|()| {
         let asked = world.send(owner, sql("CREATE TABLE t (k)"), once(session, 1, 0));
@@ -323,7 +329,7 @@ fn a_failure_that_is_too_long_to_keep_is_not_told_to_have_been_done() {
 }
 
 #[test]
-fn whoever_asks_again_waits_for_the_write_quorum_like_the_first() {
+fn retry_also_waits_for_the_write_quorum() {
     let (mut world, owner, session) = led_with_row();
     let terms = Terms { write_quorum: QuorumRule::All, ..world.terms.clone() };
     world.set_terms(terms);
@@ -343,7 +349,7 @@ fn whoever_asks_again_waits_for_the_write_quorum_like_the_first() {
 }
 
 #[test]
-fn what_a_caretaker_may_not_do_is_never_final_also_if_its_batch_stays_below_the_write_quorum() {
+fn caretaker_rejection_is_not_final_even_below_quorum() {
     let (mut world, owner, session) = led_with_row();
     let write_quorum = QuorumRule::All;
     let usa = StaticOwner { name: "usa".to_owned(), node: None };
@@ -352,7 +358,7 @@ fn what_a_caretaker_may_not_do_is_never_final_also_if_its_batch_stays_below_the_
     world.run(200);
     let slow = world.other_than(owner);
     world.cut(owner, slow);
-    // What gathers behind the first becomes one entry, which two of three hold.
+    // The writes queued behind the first form one entry, which reaches two of three copies.
     world.write(owner, add(1, 1));
     let update = world.write(owner, add(1, 5));
     let refused = world.send(owner, insert(2), once(session, 1, 0));
@@ -364,14 +370,14 @@ fn what_a_caretaker_may_not_do_is_never_final_also_if_its_batch_stays_below_the_
     world.cut.clear();
     world.set_terms(Terms { static_owner: None, ..world.terms.clone() });
     world.run(1000);
-    let owner = world.owner().expect("one leads");
+    let owner = world.owner().expect("an owner");
     let again = world.send(owner, insert(2), once(session, 1, 0));
     world.settle();
     assert!(matches!(world.replies[&again], Reply::Done { .. }), "{:?}", world.replies[&again]);
 }
 
 #[test]
-fn one_that_was_deposed_and_has_not_heard_of_it_does_not_call_a_session_expired() {
+fn stale_leader_does_not_report_a_newer_session_as_expired() {
     let (mut world, old, _) = led_with_row();
     world.run(200);
     let others: Vec<NodeId> = [A, B, C].into_iter().filter(|node| *node != old).collect();
@@ -379,13 +385,13 @@ fn one_that_was_deposed_and_has_not_heard_of_it_does_not_call_a_session_expired(
         world.cut(old, *other);
     }
     for _ in 0..100 {
-        // The old one thinks that it leads, for as long as its own patience lasts.
+        // The old owner considers itself the leader until its quorum check fails.
         world.run(10);
         if world.owner().is_some_and(|owner| owner != old) {
             break;
         }
     }
-    let new = world.owner().filter(|owner| *owner != old).expect("another is elected");
+    let new = world.owner().filter(|owner| *owner != old).expect("a new owner is elected");
     let session = world.session(new);
     let id = world.send(old, add(1, 1), once(session, 1, 0));
     world.run(100);
@@ -396,15 +402,15 @@ fn one_that_was_deposed_and_has_not_heard_of_it_does_not_call_a_session_expired(
 }
 
 #[test]
-fn a_copy_that_fails_with_a_session_open_begins_again_with_what_it_has() {
+fn session_state_is_rebuilt_after_a_failed_engine_commit() {
     let (mut world, owner, session) = led_with_row();
     world.send(owner, add(1, 1), once(session, 1, 0));
     world.step_engine(owner);
     world.settle_but(&[owner]);
-    // The commit fails: the entry comes from the log, and its session with it.
-    world.hosts.get_mut(&owner).unwrap().engine.fail = Some(Fault::Io("as told".to_owned()));
+    // The engine commit fails, so the entry and its session records are applied from the log.
+    world.hosts.get_mut(&owner).unwrap().engine.fail = Some(Fault::Io("injected".to_owned()));
     world.run(1000);
-    let owner = world.owner().expect("somebody owns it");
+    let owner = world.owner().expect("an owner");
     let again = world.send(owner, add(1, 1), once(session, 1, 0));
     world.settle();
     assert!(matches!(world.replies[&again], Reply::Done { .. }));

@@ -1,4 +1,4 @@
-//! Engines that do not answer.
+//! Engines that stop responding.
 
 use std::time::Duration;
 
@@ -7,30 +7,34 @@ use super::world::*;
 use crate::marks::reaches;
 
 #[test]
-fn an_owner_whose_engine_does_not_answer_hands_over_and_takes_nothing_back_before_it_does() {
+fn stalled_owner_steps_down_until_its_engine_responds() {
     reaches!(EngineSilent);
     let (mut world, owner) = World::led(&[A, B, C]);
     world.run(200);
     let caught = world.write(owner, insert(1));
     world.run_but(15_000, &[owner]);
-    assert_eq!((world.owner(), world.at(owner).lack()), (Some(owner), None), "it may be at work");
+    assert_eq!(
+        (world.owner(), world.at(owner).lack()),
+        (Some(owner), None),
+        "not considered stalled yet"
+    );
     world.run_but(7000, &[owner]);
-    let next = world.owner().expect("another owns it");
+    let next = world.owner().expect("a new owner");
     assert_ne!(next, owner);
     let told = world.error(caught);
     assert!(matches!(told, ShardError::NotOwner { .. }), "{told:?}");
     let id = world.write(next, insert(2));
     world.run_but(1000, &[owner]);
     assert!(matches!(world.replies[&id], Reply::Done { .. }));
-    let lack = world.at(owner).lack().expect("it is of no use");
-    assert!(lack.contains("asked for"), "{lack}");
+    let lack = world.at(owner).lack().expect("the copy is blocked");
+    assert!(lack.contains("has not responded"), "{lack}");
     world.run(1000);
     assert_eq!(world.at(owner).lack(), None);
-    assert_eq!(world.keys(owner), [2].into(), "what it ran is undone");
+    assert_eq!(world.keys(owner), [2].into(), "the stalled write is rolled back");
 }
 
 #[test]
-fn an_owner_whose_engine_makes_an_index_keeps_its_shard_until_the_request_ends() {
+fn long_ddl_is_not_a_stall_before_its_deadline() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.run(200);
     let index = sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)");
@@ -38,12 +42,12 @@ fn an_owner_whose_engine_makes_an_index_keeps_its_shard_until_the_request_ends()
     world.run_but(75_000, &[owner]);
     assert_eq!((world.owner(), world.at(owner).lack()), (Some(owner), None));
     world.run_but(7000, &[owner]);
-    assert_ne!(world.owner().expect("another owns it"), owner);
+    assert_ne!(world.owner().expect("a new owner"), owner);
 }
 
-/// An index takes as long at the copies as it took the owner.
+/// Building an index takes as long on the followers as it did on the owner.
 #[test]
-fn a_copy_that_applies_for_long_as_its_server_becomes_the_owner_is_not_called_broken() {
+fn slow_apply_on_a_new_owner_is_not_a_fault() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.run(200);
     let others: Vec<NodeId> = [A, B, C].into_iter().filter(|node| *node != owner).collect();
@@ -55,12 +59,15 @@ fn a_copy_that_applies_for_long_as_its_server_becomes_the_owner_is_not_called_br
     let now = world.now;
     for other in others {
         assert_eq!(world.at(other).lack(), None);
-        assert!(world.at(other).applies_long(now), "another should own it, if it can");
+        assert!(
+            world.at(other).applies_long(now),
+            "another server should own the shard if possible"
+        );
     }
 }
 
 #[test]
-fn whoever_waits_for_an_engine_that_does_not_answer_is_told_where_nobody_can_take_over() {
+fn stalled_owner_without_a_successor_fails_waiting_requests() {
     reaches!(EngineSilent);
     let (mut world, owner) = World::led(&[A]);
     world.run(200);
@@ -73,7 +80,7 @@ fn whoever_waits_for_an_engine_that_does_not_answer_is_told_where_nobody_can_tak
         assert!(matches!(told, ShardError::Unavailable(_)), "{told:?}");
     }
     world.run(1000);
-    assert_eq!(world.keys(owner), [].into(), "nobody was told that it is done");
+    assert_eq!(world.keys(owner), [].into(), "the failed writes are not applied");
     let id = world.write(owner, insert(3));
     world.run(100);
     assert!(matches!(world.replies[&id], Reply::Done { .. }), "{:?}", world.replies.get(&id));

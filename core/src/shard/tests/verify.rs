@@ -1,9 +1,11 @@
+//! Comparing copies at verification marks.
+
 use super::super::*;
 use super::world::*;
 use crate::ids::Index;
 
 #[test]
-fn copies_are_hashed_at_one_entry_while_writes_go_on() {
+fn copies_are_hashed_at_one_position_during_writes() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let late = world.other_than(owner);
     (0..10).for_each(|key| {
@@ -11,7 +13,7 @@ fn copies_are_hashed_at_one_entry_while_writes_go_on() {
     });
     let mark = world.mark(owner);
     let behind: Vec<RequestId> = (10..20).map(|key| world.write(owner, insert(key))).collect();
-    // One copy lags far behind the mark, and all are told of what comes after it.
+    // One copy lags far behind the mark, while later entries are committed everywhere.
     world.settle_but(&[late]);
     world.run_but(10, &[late]);
     assert_eq!(world.hashes[&mark].len(), 2);
@@ -20,7 +22,7 @@ fn copies_are_hashed_at_one_entry_while_writes_go_on() {
     let told = &world.hashes[&mark];
     assert_eq!(told.len(), 3);
     let at = told[&late].clone().unwrap().at;
-    assert!(at < world.at(late).position(), "not what it is now");
+    assert!(at < world.at(late).position(), "the hash is of an earlier position");
     assert!(told.values().all(|hashed| hashed.as_ref().is_ok_and(|hash| hash.at == at)));
     let next = world.mark(owner);
     world.settle();
@@ -29,10 +31,10 @@ fn copies_are_hashed_at_one_entry_while_writes_go_on() {
 }
 
 #[test]
-fn a_mark_between_a_batch_that_runs_and_its_entry_undoes_nothing() {
+fn mark_before_the_entry_of_a_running_batch_does_not_abort_it() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let id = world.write(owner, insert(1));
-    // The batch is with the engine; the mark gets the entry before it.
+    // The batch is executing, so the mark gets the earlier index.
     let mark = world.mark(owner);
     world.settle();
     world.run(10);
@@ -44,7 +46,7 @@ fn a_mark_between_a_batch_that_runs_and_its_entry_undoes_nothing() {
 }
 
 #[test]
-fn a_copy_that_differs_is_seen_and_one_that_cannot_tell_says_why() {
+fn diverged_copy_is_detected_and_a_broken_copy_reports_why() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.write(owner, insert(1));
     world.settle();
@@ -61,32 +63,34 @@ fn a_copy_that_differs_is_seen_and_one_that_cannot_tell_says_why() {
     assert_eq!(hash(owner), hash(third));
     assert_ne!(hash(owner), hash(bad));
 
-    // It does not fit what comes next, and is broken from then on.
+    // The next entry conflicts with the changed row, which breaks the copy.
     world.write(owner, add(1, 1));
     world.settle();
     world.run(10);
     assert!(world.at(bad).broken().is_some());
     let mark = world.mark(owner);
-    assert!(matches!(&world.hashes[&mark][&bad], Err(NoHash::Failed(why)) if why.contains("fit")));
+    assert!(
+        matches!(&world.hashes[&mark][&bad], Err(NoHash::Failed(why)) if why.contains("conflict with this copy"))
+    );
 }
 
 #[test]
-fn a_mark_that_does_not_come_in_time_is_told_so_and_forgotten() {
+fn late_mark_times_out_and_is_skipped() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let away = world.other_than(owner);
     world.cut(owner, away);
     let mark = world.mark(owner);
     world.run(4000);
-    assert!(!world.hashes[&mark].contains_key(&away), "it still may");
+    assert!(!world.hashes[&mark].contains_key(&away), "not timed out yet");
     world.run(2000);
     assert_eq!(world.hashes[&mark][&away], Err(NoHash::TooLate));
     world.cut.clear();
     world.run(5000);
-    assert_eq!(world.at(away).applied(), world.at(away).log().commit(), "it is passed over");
+    assert_eq!(world.at(away).applied(), world.at(away).log().commit(), "the mark is skipped");
 }
 
 #[test]
-fn marks_that_nobody_waits_for_any_more_are_passed_over_by_a_copy_that_begins_anew() {
+fn replay_skips_unexpected_marks() {
     let (mut world, owner) = World::led(&[A, B, C]);
     for key in 0..5 {
         world.write(owner, insert(key));
@@ -112,9 +116,9 @@ fn marks_that_nobody_waits_for_any_more_are_passed_over_by_a_copy_that_begins_an
     assert!(world.at(other).position().index > Index(5));
 }
 
-/// Seed 10149991: nobody waits for a mark for long, and the engine may hang for longer.
+/// Seed 10149991: marks expire quickly, and the engine may stall for longer.
 #[test]
-fn an_engine_that_hangs_is_asked_for_so_many_hashes_and_no_more() {
+fn hash_calls_to_a_stalled_engine_are_bounded() {
     let (mut world, owner) = World::led(&[A]);
     world.settle();
     for _ in 0..40 {
@@ -126,7 +130,7 @@ fn an_engine_that_hangs_is_asked_for_so_many_hashes_and_no_more() {
     let calls = &world.hosts[&owner].calls;
     let hashes = calls.iter().filter(|call| matches!(call.what, CallKind::Hash(..))).count();
     assert_eq!(hashes, 8);
-    // Once it answers it is asked again.
+    // Hashing resumes once the engine responds.
     world.settle();
     let mark = world.mark(owner);
     world.settle();

@@ -1,3 +1,5 @@
+//! The test harness: several copies of a shard with a simulated network, disks and engines.
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -29,22 +31,22 @@ pub(super) struct Host {
     pub disk: RecoveredLog,
     unwritten: VecDeque<(Ticket, Vec<StorageOp>)>,
     pub engine: Memory,
-    /// Its disk is full: it opens, and every write fails.
+    /// The disk is full: the copy opens, but every write fails.
     pub full: bool,
-    /// It takes entries, and cannot be made durable.
+    /// Applying works, but every sync fails.
     pub unsynced: bool,
     pub calls: VecDeque<Call>,
-    /// Entries wanted from the log on the disk.
+    /// Pending log reads.
     pub wanted: VecDeque<LogRead>,
     /// An entry that cannot be read back.
     pub unreadable: Option<Index>,
-    /// The epoch in which a call has failed: nothing more of it is carried out.
+    /// The epoch in which a call failed. Its remaining calls are dropped.
     failed: u64,
     opened: bool,
     starts: u64,
 }
 
-/// A world of copies. Nothing moves but by the methods below.
+/// The copies of one shard. Nothing happens except through the methods below.
 pub(super) struct World {
     pub now: Time,
     pub hosts: BTreeMap<NodeId, Host>,
@@ -56,18 +58,17 @@ pub(super) struct World {
     pub sql: SqlLimits,
     pub window: crate::storage::Window,
     requests: u64,
-    /// How many questions for entries on the disk were answered.
+    /// The number of completed log reads.
     pub reads: u64,
     first: Membership,
-    /// The content at each position that any copy ever had.
+    /// The content that was first seen at each position, which all copies must match.
     contents: BTreeMap<Position, (NodeId, ContentHash, BTreeMap<u64, bytes::Bytes>)>,
-    /// What each copy said it is at each mark.
-    /// A copy was changed by hand: they may differ.
+    /// A test has modified a copy directly, so hashes may differ.
     pub spoiled: bool,
     pub hashes: BTreeMap<Mark, BTreeMap<NodeId, Hashed>>,
 }
 
-/// What the copies of the world's shard call themselves.
+/// The identity of the test shard's copies.
 pub(super) fn name() -> Name {
     Name::new(crate::ids::ClusterId(1), LogId(7))
 }
@@ -148,11 +149,11 @@ impl World {
         world
     }
 
-    /// A world with a leader, a table, and nothing under way.
+    /// An idle shard with an owner and a table.
     pub(super) fn led(voters: &[NodeId]) -> (Self, NodeId) {
         let mut world = Self::of(voters);
         world.run(3000);
-        let leader = world.owner().expect("somebody leads");
+        let leader = world.owner().expect("an owner");
         let id = world.write(leader, create());
         world.settle();
         assert!(matches!(world.replies[&id], Reply::Done { .. }), "{:?}", world.replies[&id]);
@@ -185,7 +186,8 @@ impl World {
         self.drain(node);
     }
 
-    /// The process ends; of what the log wrote and nobody synced `keep` operations survive.
+    /// Crashes the node. The first `keep` unsynced log operations survive. With `power`, the copy's
+    /// unsynced content is lost too.
     pub(super) fn kill(&mut self, node: NodeId, keep: usize, power: bool) {
         let host = self.hosts.get_mut(&node).expect("a host");
         host.shard = None;
@@ -205,12 +207,13 @@ impl World {
     }
 
     pub(super) fn at(&self, node: NodeId) -> &Shard {
-        self.hosts[&node].shard.as_ref().expect("it runs")
+        self.hosts[&node].shard.as_ref().expect("the node is running")
     }
 
     pub(super) fn with<R>(&mut self, node: NodeId, f: impl FnOnce(&mut Shard, Time) -> R) -> R {
         let now = self.now;
-        let shard = self.hosts.get_mut(&node).and_then(|h| h.shard.as_mut()).expect("it runs");
+        let shard =
+            self.hosts.get_mut(&node).and_then(|h| h.shard.as_mut()).expect("the node is running");
         let result = f(shard, now);
         shard.flush(now);
         self.drain(node);
@@ -231,7 +234,10 @@ impl World {
         host.wanted.extend(std::iter::from_fn(|| shard.next_read()));
         let base = shard.log().snapshot().index;
         let synced = host.engine.synced_at().index;
-        assert!(base <= synced, "{node:?}: the log begins behind {base}, durable is {synced}");
+        assert!(
+            base <= synced,
+            "{node:?}: the log is compacted to {base}, but the copy is synced only to {synced}"
+        );
         while let Some((mark, hashed)) = shard.next_hash() {
             let told = self.hashes.entry(mark).or_default();
             let before = told.insert(node, hashed);
@@ -272,12 +278,12 @@ impl World {
         id
     }
 
-    /// Asks for an interactive transaction.
+    /// Requests an interactive transaction.
     pub(super) fn begin(&mut self, node: NodeId) -> RequestId {
         self.send(node, Transaction::default(), Delivery::Begins)
     }
 
-    /// An interactive transaction that is open.
+    /// Begins an interactive transaction and waits until it is open.
     pub(super) fn began(&mut self, owner: NodeId) -> TransactionId {
         let id = self.begin(owner);
         self.settle();
@@ -314,7 +320,7 @@ impl World {
         id
     }
 
-    /// A session that is open.
+    /// Opens a session and waits for it.
     pub(super) fn session(&mut self, owner: NodeId) -> SessionId {
         let id = self.send(owner, Transaction::default(), Delivery::Opens);
         self.settle();
@@ -336,7 +342,7 @@ impl World {
         id
     }
 
-    /// Has every copy that runs expect a mark, which `node` puts.
+    /// Makes every running copy expect a new mark, and has `node` propose it.
     pub(super) fn mark(&mut self, node: NodeId) -> Mark {
         let term = self.at(node).log().term();
         let mark = Mark { term, number: self.next_id().0 };
@@ -347,7 +353,7 @@ impl World {
                 self.with(other, |shard, now| shard.expect_mark(now, mark, until));
             }
         }
-        // Refused where it does not lead.
+        // Fails if the node is not the leader.
         let _ = self.with(node, |shard, now| shard.put_mark(now, mark));
         mark
     }
@@ -357,7 +363,7 @@ impl World {
         RequestId(self.requests)
     }
 
-    /// The oldest batch of the log is durable.
+    /// Persists the node's oldest storage batch.
     pub(super) fn persist(&mut self, node: NodeId) -> bool {
         let host = self.hosts.get_mut(&node).expect("a host");
         if host.shard.is_none() {
@@ -369,7 +375,7 @@ impl World {
         true
     }
 
-    /// The oldest question for entries of the log on the disk is answered.
+    /// Completes the node's oldest log read.
     pub(super) fn answer_read(&mut self, node: NodeId) -> bool {
         let host = self.hosts.get_mut(&node).expect("a host");
         let Some(read) = host.wanted.pop_front().filter(|_| host.shard.is_some()) else {
@@ -388,7 +394,7 @@ impl World {
         true
     }
 
-    /// Whoever lacks what no log holds any more gets the content of another. Whether it did.
+    /// Performs a full sync if `node` needs compacted entries. Returns whether it did.
     pub(super) fn copy_to(&mut self, node: NodeId) -> bool {
         let Some(wanted) = self.hosts[&node].shard.as_ref().and_then(|s| s.log().wanted()) else {
             return false;
@@ -398,7 +404,7 @@ impl World {
             return false;
         };
         let (base, engine) = sent(donor);
-        let begins = donor.shard.as_ref().expect("it runs").log().snapshot().index;
+        let begins = donor.shard.as_ref().expect("the node is running").log().snapshot().index;
         let held = self.at(node).log().snapshot().index;
         if base.index < wanted || base.index < held || begins > base.index {
             return false;
@@ -408,7 +414,7 @@ impl World {
             let generation = Generation(shard.generation.map_or(1, |g| g.0 + 1));
             shard.raft.install_copy(generation, base);
             shard.generation = Some(generation);
-            shard.break_copy(Fault::Missing("it is replaced".to_owned()));
+            shard.break_copy(Fault::Missing("the copy is being replaced".to_owned()));
             shard.copy = CopyState::Closed { until: now };
             shard.drive();
         });
@@ -426,7 +432,7 @@ impl World {
         true
     }
 
-    /// The engine carries out its next call.
+    /// Runs the node's next engine call.
     pub(super) fn step_engine(&mut self, node: NodeId) -> bool {
         let sql = self.sql;
         let host = self.hosts.get_mut(&node).expect("a host");
@@ -453,12 +459,16 @@ impl World {
         let at = host.engine.position();
         if at != before {
             let fault = host.engine.fail.take();
-            let hash = host.engine.content_hash().expect("it does not fail");
+            let hash = host.engine.content_hash().expect("hashing succeeds");
             host.engine.fail = fault;
             let notes = host.engine.noted().clone();
             let held = self.contents.entry(at).or_insert_with(|| (node, hash, notes.clone()));
             assert_eq!(held.1, hash, "{node:?} differs from {:?} at {at:?}", held.0);
-            assert_eq!(held.2, notes, "{node:?} notes other than {:?} at {at:?}", held.0);
+            assert_eq!(
+                held.2, notes,
+                "{node:?} has different metadata than {:?} at {at:?}",
+                held.0
+            );
         }
         if let Some(answer) = answer {
             self.with(node, |shard, now| shard.answer(now, epoch, answer));
@@ -466,7 +476,7 @@ impl World {
         true
     }
 
-    /// Everything that can happen without time passing happens, but nothing at `stuck` engines.
+    /// Runs until idle without advancing time. The engines of `stuck` do not run.
     pub(super) fn settle_but(&mut self, stuck: &[NodeId]) {
         for _ in 0..100_000 {
             let nodes: Vec<NodeId> = self.hosts.keys().copied().collect();
@@ -492,19 +502,19 @@ impl World {
                 return;
             }
         }
-        panic!("it does not settle");
+        panic!("the shard does not settle");
     }
 
     pub(super) fn settle(&mut self) {
         self.settle_but(&[]);
     }
 
-    /// Time passes, and all that follows happens at once.
+    /// Advances time by `ms`, settling after every step.
     pub(super) fn run(&mut self, ms: u64) {
         self.run_but(ms, &[]);
     }
 
-    /// As [`World::run`], but the engines of `stuck` answer nothing.
+    /// Like [`World::run`], but the engines of `stuck` do not run.
     pub(super) fn run_but(&mut self, ms: u64, stuck: &[NodeId]) {
         for _ in 0..ms / 10 {
             self.now = self.now + Duration::from_millis(10);
@@ -537,7 +547,7 @@ impl World {
         }
     }
 
-    /// Whoever owns the shard in the latest term.
+    /// The owner with the highest term.
     pub(super) fn owner(&self) -> Option<NodeId> {
         let owners =
             self.hosts.iter().filter_map(|(node, host)| Some((host.shard.as_ref()?, node)));
@@ -549,7 +559,7 @@ impl World {
         *self.hosts.keys().find(|other| **other != node).expect("another")
     }
 
-    /// The rows of a done request.
+    /// The rows of a successful request.
     pub(super) fn rows(&self, id: RequestId) -> Vec<Rows> {
         match &self.replies[&id] {
             Reply::Done { rows, .. } => rows.clone(),
@@ -569,22 +579,25 @@ impl World {
     }
 }
 
-/// The content of a copy, as another gets it whole, and what its log begins behind then.
+/// The snapshot metadata and content that a full sync from `donor` would deliver.
 pub(super) fn sent(donor: &Host) -> (Snapshot, Memory) {
     let mut engine = donor.engine.clone();
     engine.kill();
-    engine.sync().expect("it does not fail");
-    let (at, log) = (engine.position(), donor.shard.as_ref().expect("it runs").log());
+    engine.sync().expect("the sync succeeds");
+    let (at, log) = (engine.position(), donor.shard.as_ref().expect("the node is running").log());
     let membership = log.membership_at(at.index).clone();
     (Snapshot { index: at.index, term: at.term, membership, data: bytes::Bytes::new() }, engine)
 }
 
 fn carry_out(host: &mut Host, what: CallKind, sql: &SqlLimits) -> Result<Answer, Fault> {
     let engine = &mut host.engine;
-    assert!(host.opened || matches!(what, CallKind::Open { .. }), "{what:?} before it is open");
+    assert!(
+        host.opened || matches!(what, CallKind::Open { .. }),
+        "{what:?} before the copy is open"
+    );
     let writes = matches!(what, CallKind::Execute(..) | CallKind::Commit(..) | CallKind::Apply(..));
     if host.full && writes {
-        return Err(Fault::Full("as told".to_owned()));
+        return Err(Fault::Full("injected".to_owned()));
     }
     Ok(match what {
         CallKind::Open { .. } => {
@@ -608,7 +621,7 @@ fn carry_out(host: &mut Host, what: CallKind, sql: &SqlLimits) -> Result<Answer,
         CallKind::Apply(entries, notes) => {
             engine.apply(&entries, &notes).map(|()| Answer::Applied)?
         }
-        CallKind::Sync if host.unsynced => return Err(Fault::Io("as told".to_owned())),
+        CallKind::Sync if host.unsynced => return Err(Fault::Io("injected".to_owned())),
         CallKind::Sync => Answer::Synced(engine.sync()?),
         CallKind::QuerySnapshot(..) | CallKind::CloseSnapshot(_) => {
             unreachable!("snapshots are tested with whole nodes")

@@ -1,3 +1,5 @@
+//! The write path: batching, commit, limits and syncing.
+
 use std::time::Duration;
 
 use super::super::*;
@@ -5,7 +7,7 @@ use super::world::*;
 use crate::engine::{Engine as _, Executed, SqlErrorKind, SqlLimits, Value};
 
 #[test]
-fn a_write_is_answered_once_it_is_committed_and_is_then_on_every_copy() {
+fn write_is_acknowledged_after_commit_and_reaches_every_copy() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let id = world.write(owner, insert(1));
     assert!(!world.replies.contains_key(&id));
@@ -18,13 +20,13 @@ fn a_write_is_answered_once_it_is_committed_and_is_then_on_every_copy() {
 }
 
 #[test]
-fn nobody_is_answered_before_the_entry_is_committed() {
+fn no_request_is_answered_before_its_entry_commits() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let good = world.write(owner, insert(1));
     let bad = world.write(owner, sql("nonsense"));
     let seen = world.write(owner, select());
     let _first = world.step_engine(owner);
-    // The first batch holds one; the others wait for it and run together.
+    // The first batch has one write. The others wait for it and then run together.
     for _ in 0..10 {
         world.step_engine(owner);
     }
@@ -35,18 +37,18 @@ fn nobody_is_answered_before_the_entry_is_committed() {
     assert_eq!(world.rows(good)[0].affected, 1);
 }
 
-/// An answered write whose entry is committed, and that the owner's copy has not committed yet.
+/// Returns an acknowledged write that the owner's engine has not committed yet.
 fn answered_first(world: &mut World, owner: NodeId) -> RequestId {
     let id = world.write(owner, insert(1));
     assert!(world.step_engine(owner));
     world.settle_but(&[owner]);
     assert!(matches!(world.replies[&id], Reply::Done { .. }));
-    assert!(world.keys(owner).is_empty(), "the copy is still to commit it");
+    assert!(world.keys(owner).is_empty(), "the engine has not committed it yet");
     id
 }
 
 #[test]
-fn whoever_reads_the_copy_of_an_owner_sees_what_was_answered_before() {
+fn local_read_at_the_owner_sees_acknowledged_writes() {
     let (mut world, owner) = World::led(&[A, B, C]);
     answered_first(&mut world, owner);
     let read = world.read(owner, select(), Consistency::Local);
@@ -57,10 +59,10 @@ fn whoever_reads_the_copy_of_an_owner_sees_what_was_answered_before() {
 }
 
 #[test]
-fn a_copy_that_fails_to_commit_what_was_answered_gets_it_from_the_log() {
+fn acknowledged_write_is_reapplied_after_a_failed_engine_commit() {
     let (mut world, owner) = World::led(&[A, B, C]);
     answered_first(&mut world, owner);
-    world.hosts.get_mut(&owner).unwrap().engine.fail = Some(Fault::Io("as told".to_owned()));
+    world.hosts.get_mut(&owner).unwrap().engine.fail = Some(Fault::Io("injected".to_owned()));
     world.settle();
     assert!(world.keys(owner).is_empty());
     world.run(1000);
@@ -68,7 +70,7 @@ fn a_copy_that_fails_to_commit_what_was_answered_gets_it_from_the_log() {
 }
 
 #[test]
-fn a_follower_applies_quick_writes_together_unless_somebody_waits_for_one() {
+fn follower_batches_applies_unless_a_read_waits() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.run(200);
     let other = world.other_than(owner);
@@ -80,7 +82,7 @@ fn a_follower_applies_quick_writes_together_unless_somebody_waits_for_one() {
         })
         .collect();
     assert_eq!(world.keys(other), [0].into(), "the first at once, the others later");
-    let Reply::Done { at, .. } = world.replies[&ids[3]] else { panic!("it is not done") };
+    let Reply::Done { at, .. } = world.replies[&ids[3]] else { panic!("the write failed") };
     let read = world.read(other, select(), Consistency::AtLeast(at));
     world.settle();
     assert!(world.rows(read)[0].rows.len() >= 4);
@@ -89,7 +91,7 @@ fn a_follower_applies_quick_writes_together_unless_somebody_waits_for_one() {
 }
 
 #[test]
-fn what_gathers_while_a_batch_is_under_way_becomes_one_entry() {
+fn writes_queued_behind_a_batch_become_one_entry() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let before = world.at(owner).log().last_index();
     let ids: Vec<RequestId> = (0..65).map(|key| world.write(owner, insert(key))).collect();
@@ -99,7 +101,7 @@ fn what_gathers_while_a_batch_is_under_way_becomes_one_entry() {
 }
 
 #[test]
-fn a_failing_transaction_leaves_nothing_and_does_no_harm_to_its_batch() {
+fn failed_transaction_is_rolled_back_without_affecting_its_batch() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.write(owner, insert(1));
     let mut both = insert(2);
@@ -117,7 +119,7 @@ fn a_failing_transaction_leaves_nothing_and_does_no_harm_to_its_batch() {
 }
 
 #[test]
-fn what_does_not_fit_an_entry_goes_into_the_next_or_is_refused_by_name() {
+fn oversized_batch_is_split_and_an_oversized_transaction_is_rejected() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.sql.effect_bytes = 40;
     world.write(owner, insert(0));
@@ -133,7 +135,7 @@ fn what_does_not_fit_an_entry_goes_into_the_next_or_is_refused_by_name() {
 }
 
 #[test]
-fn another_node_says_who_owns_the_shard_and_runs_nothing() {
+fn non_owner_redirects_writes_to_the_owner() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.run(200);
     let other = world.other_than(owner);
@@ -144,24 +146,24 @@ fn another_node_says_who_owns_the_shard_and_runs_nothing() {
 }
 
 #[test]
-fn a_transaction_that_changes_nothing_needs_no_entry_and_the_word_of_a_quorum() {
+fn write_without_changes_confirms_leadership_instead_of_appending() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let before = world.at(owner).log().last_index();
     let id = world.write(owner, select());
     while world.step_engine(owner) {}
-    assert!(!world.replies.contains_key(&id), "it may have been deposed");
+    assert!(!world.replies.contains_key(&id), "the owner may have been deposed");
     world.settle();
     assert!(world.rows(id)[0].rows.is_empty());
     assert_eq!(world.at(owner).log().last_index(), before);
 }
 
 #[test]
-fn a_queue_that_is_full_says_so_and_what_waits_too_long_was_not_done() {
+fn full_queue_reports_busy_and_timed_out_writes_are_not_applied() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let max = world.limits.queue_max;
     let ids: Vec<RequestId> =
         (0..i64::try_from(max).unwrap() + 2).map(|key| world.write(owner, insert(key))).collect();
-    // The first is with the engine, so that the queue takes one more.
+    // The first write is executing, so one more than the limit is accepted.
     assert_eq!(world.error(ids[max + 1]), ShardError::Busy);
     for _ in 0..600 {
         world.now = world.now + Duration::from_millis(10);
@@ -174,7 +176,7 @@ fn a_queue_that_is_full_says_so_and_what_waits_too_long_was_not_done() {
 }
 
 #[test]
-fn the_copy_is_made_durable_every_so_many_entries_and_a_power_loss_replays_the_rest() {
+fn copy_syncs_periodically_and_replays_the_rest_after_power_loss() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let other = world.other_than(owner);
     world.limits.sync_after = 8;
@@ -197,12 +199,12 @@ fn the_copy_is_made_durable_every_so_many_entries_and_a_power_loss_replays_the_r
 }
 
 #[test]
-fn an_index_may_take_as_long_as_its_request_allows() {
+fn ddl_runs_alone_and_may_use_its_whole_deadline() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let create = |table: &str| sql(&format!("CREATE TABLE {table} (k INTEGER PRIMARY KEY, v)"));
     let mut ids = vec![world.write(owner, insert(1)), world.write(owner, insert(2))];
     ids.push(world.write(owner, insert(3)));
-    // Like an index it may go through a whole table, and cannot be split.
+    // Like CREATE INDEX, this may scan a whole table and cannot be split.
     let hour = Duration::from_secs(3600);
     ids.push(world.send_within(owner, create("u"), Delivery::Plain, hour));
     ids.push(world.write(owner, create("w")));
@@ -223,7 +225,7 @@ fn an_index_may_take_as_long_as_its_request_allows() {
 }
 
 #[test]
-fn who_waits_for_an_index_is_answered_when_its_own_time_is_up() {
+fn write_queued_behind_long_ddl_times_out_at_its_own_deadline() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let long = sql("CREATE TABLE u (k INTEGER PRIMARY KEY, v)");
     let hour = Duration::from_secs(3600);
@@ -237,7 +239,7 @@ fn who_waits_for_an_index_is_answered_when_its_own_time_is_up() {
 }
 
 #[test]
-fn a_copy_is_made_durable_between_two_batches_however_many_wait() {
+fn sync_runs_between_batches_under_continuous_load() {
     let (mut world, owner) = World::led(&[A, B, C]);
     world.limits.sync_after = 4;
     for node in [A, B, C] {
@@ -248,14 +250,14 @@ fn a_copy_is_made_durable_between_two_batches_however_many_wait() {
     let owner = world.owner().unwrap_or(owner);
     let (mut open, mut synced) = (false, 0);
     for key in 0..200 {
-        // One more is always waiting when a batch is answered.
+        // Another write is always queued when a batch is answered.
         world.write(owner, insert(key));
         while let Some(call) = world.hosts[&owner].calls.front() {
             match &call.what {
                 CallKind::Execute(..) => open = true,
                 CallKind::Commit(..) | CallKind::Rollback => open = false,
                 CallKind::Sync => {
-                    assert!(!open, "SQLite cannot begin its WAL anew while a batch is open");
+                    assert!(!open, "SQLite cannot restart its WAL while a batch is open");
                     synced += 1;
                 }
                 _ => {}
@@ -268,11 +270,13 @@ fn a_copy_is_made_durable_between_two_batches_however_many_wait() {
 }
 
 #[test]
-fn what_the_engine_has_to_do_before_a_transaction_is_an_entry_of_its_own() {
+fn preparatory_engine_work_becomes_its_own_entry() {
     let (mut world, owner) = World::led(&[A, B, C]);
     let id = world.write(owner, insert(1));
     let host = world.hosts.get_mut(&owner).unwrap();
-    let Some(Call { epoch, .. }) = host.calls.pop_front() else { panic!("nothing is run") };
+    let Some(Call { epoch, .. }) = host.calls.pop_front() else {
+        panic!("no engine call was issued")
+    };
     let first = host.engine.execute(&[insert(7)], &SqlLimits::default()).unwrap();
     let answer = Answer::Executed(Executed { outcomes: Vec::new(), ..first });
     world.with(owner, |shard, now| shard.answer(now, epoch, answer));

@@ -1,4 +1,4 @@
-// What an application does with the driver of JavaScript, against two nodes of one cluster.
+// Tests @libsql/client against two nodes of one cluster.
 // node javascript.mjs OWNER OTHER TOKEN
 
 import assert from "node:assert/strict";
@@ -6,7 +6,7 @@ import { createClient } from "@libsql/client";
 
 const [owner, other, authToken] = process.argv.slice(2);
 
-// Each number that the driver sends is a float: columns with a type make integers of them.
+// The driver sends every number as a float. INTEGER affinity converts it back.
 const TABLE = `CREATE TABLE IF NOT EXISTS js (
     id INTEGER PRIMARY KEY, name TEXT UNIQUE, number INTEGER, real REAL, bytes BLOB)`;
 
@@ -29,7 +29,7 @@ async function statements(client) {
     });
     assert.equal(inserted.rowsAffected, 1);
     assert.equal(typeof inserted.lastInsertRowid, "bigint");
-    // Another call is another stream: what was written before is there.
+    // Each call uses a new stream, which must still see the previous write.
     const read = await client.execute({
         sql: "SELECT name, number, real FROM js WHERE id = :id",
         args: { id: inserted.lastInsertRowid },
@@ -46,7 +46,7 @@ async function statements(client) {
 
 async function values(client) {
     const exact = createClient({ url: client.url, authToken, intMode: "bigint" });
-    const bytes = new Uint8Array(1000).map((_, at) => at % 256);
+    const bytes = new Uint8Array(1000).map((_, index) => index % 256);
     const big = 9_223_372_036_854_775_807n;
     await exact.execute({
         sql: "INSERT INTO js (name, number, real, bytes) VALUES (?, ?, ?, ?)",
@@ -76,7 +76,7 @@ async function errors(client) {
     );
     await rejects(client.execute("SELEC 1"), "SQLITE_ERROR", /syntax error/);
     await rejects(client.execute("SELECT * FROM nosuch"), "SQLITE_ERROR", /no such table: nosuch/);
-    await rejects(client.execute({ sql: "SELECT ?", args: [] }), "ARGS_INVALID", /no value is given/);
+    await rejects(client.execute({ sql: "SELECT ?", args: [] }), "ARGS_INVALID", /no value was given/);
     await rejects(client.execute("SELECT 1; SELECT 2"), "SQL_MANY_STATEMENTS", /second statement/);
     await rejects(client.execute(" -- nothing"), "SQL_NO_STATEMENT", /no SQL statement/);
     await rejects(client.execute("VACUUM"), "NOT_SUPPORTED", /VACUUM/);
@@ -98,7 +98,7 @@ async function batches(client) {
     assert.deepEqual(results.map((result) => result.rowsAffected), [1, 1, 0]);
     assert.equal(results[2].rows[0].n, 2);
     assert.equal(results[1].lastInsertRowid, 2n);
-    // One that fails leaves nothing, and says which.
+    // A failed batch is rolled back and reports the index of the failed statement.
     const failing = client.batch(
         ["INSERT INTO js (id) VALUES (3)", "INSERT INTO js (id) VALUES (1)", "DELETE FROM js"],
         "write",
@@ -112,9 +112,9 @@ async function batches(client) {
     const read = await client.batch(["SELECT 1", "SELECT count(*) FROM js"], "read");
     assert.equal(read[1].rows[0][0], 2);
     await rejects(client.batch(["DELETE FROM js"], "read"), "SQLITE_READONLY", /READONLY/);
-    await client.batch(Array.from({ length: 2000 }, (_, at) => ({
+    await client.batch(Array.from({ length: 2000 }, (_, index) => ({
         sql: "INSERT INTO js (number) VALUES (?)",
-        args: [at],
+        args: [index],
     })));
     assert.equal(await count(client), 2002);
     await client.batch(["DELETE FROM js"]);
@@ -128,7 +128,7 @@ async function migrations(client) {
         "SQLITE_CONSTRAINT_FOREIGNKEY",
         /FOREIGN KEY/,
     );
-    // Foreign keys are off in there, and as they were after it.
+    // migrate() disables foreign keys and restores the setting afterwards.
     await client.migrate([
         "INSERT INTO child VALUES (7)",
         "ALTER TABLE child ADD COLUMN more TEXT",
@@ -147,16 +147,16 @@ async function migrations(client) {
 
 async function scripts(client) {
     await client.executeMultiple(`
-        CREATE TABLE log (what TEXT);
-        -- A trigger has semicolons of its own;
-        CREATE TRIGGER told AFTER INSERT ON js BEGIN
+        CREATE TABLE log (message TEXT);
+        -- A trigger body contains semicolons;
+        CREATE TRIGGER audit AFTER INSERT ON js BEGIN
             INSERT INTO log VALUES (new.name || ';');
             INSERT INTO log VALUES ('END;');
         END;
         INSERT INTO js (name) VALUES ('one;');
         INSERT INTO js (name) VALUES ('two')`);
     assert.equal((await client.execute("SELECT count(*) FROM log")).rows[0][0], 4);
-    // Statement by statement: what was done before the one that fails stays, as with libSQL's own server.
+    // As in sqld, a script is not atomic: statements before the failed one stay applied.
     await rejects(
         client.executeMultiple("DELETE FROM log; INSERT INTO nosuch VALUES (1); DROP TABLE log"),
         "SQLITE_ERROR",
@@ -165,21 +165,21 @@ async function scripts(client) {
     assert.equal((await client.execute("SELECT count(*) FROM log")).rows[0][0], 0);
     await client.executeMultiple("BEGIN; INSERT INTO log VALUES ('x'); DROP TABLE log; COMMIT;");
     await rejects(client.execute("SELECT * FROM log"), "SQLITE_ERROR", /no such table/);
-    await client.executeMultiple("DROP TRIGGER told; DELETE FROM js;");
+    await client.executeMultiple("DROP TRIGGER audit; DELETE FROM js;");
 }
 
 async function transactions(client) {
-    const kept = await client.transaction("write");
-    await kept.execute("INSERT INTO js (id, name) VALUES (1, 'kept')");
-    assert.equal((await kept.execute("SELECT name FROM js")).rows[0].name, "kept");
-    assert.equal(await count(client), 0, "nobody else sees it");
-    await kept.batch(["INSERT INTO js (id) VALUES (2)", "INSERT INTO js (id) VALUES (3)"]);
-    // A statement that fails undoes itself alone.
-    await assert.rejects(kept.execute("INSERT INTO js (id) VALUES (1)"), /UNIQUE/);
-    await kept.commit();
+    const committed = await client.transaction("write");
+    await committed.execute("INSERT INTO js (id, name) VALUES (1, 'kept')");
+    assert.equal((await committed.execute("SELECT name FROM js")).rows[0].name, "kept");
+    assert.equal(await count(client), 0, "uncommitted rows must not be visible");
+    await committed.batch(["INSERT INTO js (id) VALUES (2)", "INSERT INTO js (id) VALUES (3)"]);
+    // A failed statement rolls back only itself.
+    await assert.rejects(committed.execute("INSERT INTO js (id) VALUES (1)"), /UNIQUE/);
+    await committed.commit();
     assert.equal(await count(client), 3);
 
-    // As libraries nest transactions.
+    // Nested transactions, as libraries implement them with savepoints.
     const nested = await client.transaction("write");
     await nested.execute("savepoint sp1");
     await nested.execute("DELETE FROM js");
@@ -188,21 +188,21 @@ async function transactions(client) {
     await nested.commit();
     assert.equal(await count(client), 3);
 
-    const undone = await client.transaction("deferred");
-    await undone.execute("DELETE FROM js");
-    await undone.rollback();
+    const rolledBack = await client.transaction("deferred");
+    await rolledBack.execute("DELETE FROM js");
+    await rolledBack.rollback();
     assert.equal(await count(client), 3);
 
-    const left = await client.transaction();
-    await left.executeMultiple("DELETE FROM js; INSERT INTO js (id) VALUES (9)");
-    left.close();
+    const abandoned = await client.transaction();
+    await abandoned.executeMultiple("DELETE FROM js; INSERT INTO js (id) VALUES (9)");
+    abandoned.close();
     assert.equal(await count(client), 3);
 
     const reading = await client.transaction("read");
     assert.equal((await reading.execute("SELECT count(*) FROM js")).rows[0][0], 3);
     await rejects(reading.execute("DELETE FROM js"), "SQLITE_READONLY", /READONLY/);
     await reading.commit();
-    await rejects(kept.execute("SELECT 1"), "TRANSACTION_CLOSED", /closed/);
+    await rejects(committed.execute("SELECT 1"), "TRANSACTION_CLOSED", /closed/);
     await client.execute("DELETE FROM js");
 }
 
@@ -215,12 +215,12 @@ async function credentials(url) {
 for (const url of [owner, other]) {
     const client = createClient({ url, authToken });
     client.url = url;
-    for (const part of [statements, values, errors, batches, migrations, scripts, transactions]) {
+    for (const check of [statements, values, errors, batches, migrations, scripts, transactions]) {
         await client.execute(TABLE);
         try {
-            await part(client);
+            await check(client);
         } catch (error) {
-            console.error(`${part.name} at ${url}`);
+            console.error(`${check.name} at ${url}`);
             throw error;
         }
     }

@@ -1,5 +1,4 @@
-"""What `libsql`, the Rust driver with Python around it, says of a transaction that was left alone for so
-long that it is gone.
+"""Checks that `libsql` (Python bindings to the Rust driver) reports a transaction that timed out.
 
 python lost.py OWNER OTHER TOKEN
 """
@@ -12,10 +11,10 @@ import libsql
 owner, other, token = sys.argv[1:]
 
 
-def lose(connection, key):
+def lose_transaction(connection, key):
     connection.execute("INSERT INTO lost VALUES (?)", (key,))
     time.sleep(3)
-    # The driver keeps to itself that this fails.
+    # This fails, but the driver discards the error.
     connection.executescript(f"INSERT INTO lost VALUES ({key + 1})")
 
 
@@ -26,19 +25,19 @@ def keys(url):
 libsql.connect(owner, auth_token=token, isolation_level=None).execute("CREATE TABLE lost (k INTEGER PRIMARY KEY)")
 for key, url in ((10, owner), (20, other)):
     connection = libsql.connect(url, auth_token=token)
-    lose(connection, key)
+    lose_transaction(connection, key)
     try:
         connection.commit()
     except ValueError as error:
         assert "the transaction is lost" in str(error), error
     else:
-        raise AssertionError(f"nothing was committed, and nobody was told: {keys(url)}")
-    lose(connection, key)
+        raise AssertionError(f"commit() of a lost transaction did not fail: {keys(url)}")
+    lose_transaction(connection, key)
     connection.rollback()
-    # It can be used again.
+    # The connection is usable again.
     connection.execute("INSERT INTO lost VALUES (?)", (key + 2,))
     connection.commit()
-    # Nor is it lost when all that the node knew of it is gone.
+    # The loss is also reported after the stream itself has expired.
     connection.execute("INSERT INTO lost VALUES (?)", (key + 3,))
     time.sleep(11.5)
     try:
@@ -46,7 +45,7 @@ for key, url in ((10, owner), (20, other)):
     except ValueError as error:
         assert "idle for too long" in str(error), error
     else:
-        raise AssertionError(f"nothing was committed, and nobody was told: {keys(url)}")
+        raise AssertionError(f"commit() of a lost transaction did not fail: {keys(url)}")
     connection.rollback()
     connection.execute("INSERT INTO lost VALUES (?)", (key + 4,))
     connection.commit()

@@ -1,5 +1,6 @@
-"""Reads through `libsql`, the Rust driver with Python around it, by one connection, before and after a line
-comes from whoever has started this: meanwhile the node is another process.
+"""Checks that one `libsql` connection keeps working across a restart of its node.
+
+The script reads, prints a line, and waits for a line on standard input while the test restarts the node.
 
 python restarted.py URL TOKEN
 """

@@ -1,12 +1,12 @@
-// What an application does while nodes go and come: writers with the driver of JavaScript, until their
-// standard input ends. Nothing is tried again here.
+// Runs concurrent @libsql/client writers, without retries, until standard input closes. Prints the errors,
+// the acknowledged row ids and the longest latency as JSON.
 // node writers.mjs URL TOKEN WRITERS
 
 import { createClient } from "@libsql/client";
 
 const [url, authToken, count] = process.argv.slice(2);
-let over = false;
-process.stdin.on("end", () => (over = true));
+let stopped = false;
+process.stdin.on("end", () => (stopped = true));
 process.stdin.resume();
 
 const errors = [];
@@ -14,17 +14,17 @@ const acknowledged = [];
 let longest = 0;
 
 async function timed(work) {
-    const began = performance.now();
+    const started = performance.now();
     try {
         return await work();
     } finally {
-        longest = Math.max(longest, performance.now() - began);
+        longest = Math.max(longest, performance.now() - started);
     }
 }
 
 async function write(writer) {
     const client = createClient({ url, authToken });
-    for (let number = 0; !over; number += 1) {
+    for (let number = 0; !stopped; number += 1) {
         const first = writer * 1_000_000 + number * 2;
         const insert = (id) => ({ sql: "INSERT INTO t VALUES (?, ?, ?)", args: [id, writer, number] });
         try {
@@ -35,7 +35,7 @@ async function write(writer) {
             const own = { sql: "SELECT count(*) FROM t WHERE writer = ?", args: [writer] };
             const seen = (await timed(() => client.execute(own))).rows[0][0];
             if (seen !== number * 2 + 2) {
-                errors.push(`writer ${writer} has written ${number * 2 + 2} rows and reads ${seen}`);
+                errors.push(`writer ${writer} wrote ${number * 2 + 2} rows but read ${seen}`);
             }
         } catch (error) {
             errors.push(`writer ${writer}, row ${first}: ${error.code} ${error.message}`);
