@@ -1,12 +1,12 @@
-//! How fast one copy executes, applies and reads.
+//! Benchmarks executing, applying and reading on a single copy.
 //!
 //! ```text
 //! cargo run --release -p quorate-io --example engine_bench [DIR] [SECONDS]
 //! ```
 //!
-//! `DIR` (default: the current directory) gets a scratch directory, which is removed again. A write
-//! is a transaction with one single-row INSERT into a table with an integer key and a text of 100
-//! bytes; a batch is executed, then committed.
+//! A scratch directory is created in `DIR` (default: the current directory) and removed afterwards.
+//! Each write is a transaction with one single-row INSERT into a table with an integer key and a
+//! 100-byte text column. Each batch is executed and then committed.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -40,21 +40,21 @@ fn measure(scratch: &Path, time: Duration) -> Outcome<()> {
         let (owner, log, writes, took) = write(&scratch.join(format!("w{batch}.db")), batch, time)?;
         report(&format!("execute and commit, batches of {batch}"), writes, took);
         let bytes: usize = log.iter().map(|entry| entry.effects.len()).sum();
-        println!("{:>48} {} bytes of effects a write", "", bytes / writes.max(1));
+        println!("{:>48} {} bytes of effects per write", "", bytes / writes.max(1));
         for together in [1, 64] {
             let name = scratch.join(format!("a{batch}-{together}.db"));
             let (entries, took) = apply(&name, &log, together)?;
-            report(&format!("  apply its entries, {together} in one commit"), entries, took);
+            report(&format!("  apply entries, {together} per commit"), entries, took);
         }
         if batch == 64 {
             let (reads, took) = read(&owner, writes, time)?;
-            report("read one row by its key", reads, took);
+            report("read one row by key", reads, took);
         }
     }
     updates(&scratch.join("u.db"), time)
 }
 
-/// Time on the clock, and on the processor: on a busy machine only the second says what work costs.
+/// Measures wall-clock and CPU time. On a busy machine only CPU time reflects the cost of the work.
 struct Watch {
     start: Instant,
     cpu: Duration,
@@ -70,7 +70,7 @@ impl Watch {
     }
 }
 
-/// What this thread has run so far; zero where the system does not tell.
+/// CPU time used by this thread so far, or zero if the OS does not report it.
 fn cpu() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let nanos = text.split_whitespace().next().and_then(|first| first.parse().ok());
@@ -79,7 +79,7 @@ fn cpu() -> Duration {
 
 fn report(what: &str, count: usize, [took, cpu]: [Duration; 2]) {
     println!(
-        "{what:<44} {:>9.0} a second, {:>7.2} µs each, {:>6.2} µs of CPU",
+        "{what:<44} {:>9.0} ops/s, {:>7.2} µs/op, {:>6.2} µs CPU/op",
         count as f64 / took.as_secs_f64(),
         took.as_secs_f64() * 1e6 / count as f64,
         cpu.as_secs_f64() * 1e6 / count as f64
@@ -153,7 +153,7 @@ fn read(engine: &SqliteEngine, rows: usize, time: Duration) -> Outcome<(usize, [
     Ok((reads, watch.stop()))
 }
 
-/// Updates by key, and their application: the receiver compares the old row first.
+/// Benchmarks executing and applying updates by key. Applying an update verifies the old row first.
 fn updates(path: &Path, time: Duration) -> Outcome<()> {
     let (mut engine, mut log) = create(path)?;
     let limits = SqlLimits::default();
@@ -184,6 +184,6 @@ fn updates(path: &Path, time: Duration) -> Outcome<()> {
     }
     report("update by key, batches of 64", writes, watch.stop());
     let (_, took) = apply(&path.with_extension("applied.db"), &log, 64)?;
-    report("  apply them, 64 entries in one commit", writes, took);
+    report("  apply entries, 64 per commit", writes, took);
     Ok(())
 }

@@ -1,6 +1,6 @@
-//! Figures of the network: handshakes a second, round trip, megabytes a second, on 127.0.0.1.
+//! Benchmarks the peer transport on 127.0.0.1: handshake rate, round-trip time and throughput.
 //!
-//! `cargo run --release -p quorate-io --example net_bench`
+//! Run with `cargo run --release -p quorate-io --example net_bench`.
 
 use std::error::Error;
 use std::net::{IpAddr, Ipv4Addr};
@@ -19,7 +19,7 @@ const BULK_PACKETS: usize = 1_000;
 const BULK_PACKET_BYTES: usize = 1024 * 1024;
 const SMALL_PACKETS: usize = 500_000;
 const SMALL_PACKET_BYTES: usize = 100;
-/// Sent ahead of what has arrived, so that the bound of the write queue is not reached.
+/// Maximum bytes in flight, chosen to stay below the write queue's limit.
 const WINDOW_BYTES: usize = 8 * 1024 * 1024;
 
 struct Peer {
@@ -47,7 +47,8 @@ impl Peer {
         }
     }
 
-    /// The next event that still holds: the end that is closed second may have said `LinkDown`.
+    /// Returns the next event that is not stale. The side that closes second may already have
+    /// queued a `LinkDown`.
     async fn event(&mut self) -> Option<NetEvent> {
         loop {
             let event = self.events.recv().await?;
@@ -69,7 +70,7 @@ impl Peer {
 async fn main() -> Outcome<()> {
     let before = Instant::now();
     let credentials = Credentials::derive("group", "password", None);
-    println!("deriving the key, once a process: {:.1} ms", ms(before.elapsed()));
+    println!("key derivation (once per process): {:.1} ms", ms(before.elapsed()));
     let mut a = Peer::start(&credentials, 1)?;
     let mut b = Peer::start(&credentials, 2)?;
     handshakes(&mut a, &mut b).await?;
@@ -83,7 +84,7 @@ async fn main() -> Outcome<()> {
     Ok(())
 }
 
-/// Both ends of each handshake run here, so it is the work of two nodes.
+/// Both sides of each handshake run in this process, so the result covers the work of two nodes.
 async fn handshakes(a: &mut Peer, b: &mut Peer) -> Outcome<()> {
     let before = Instant::now();
     for _ in 0..HANDSHAKES {
@@ -94,7 +95,7 @@ async fn handshakes(a: &mut Peer, b: &mut Peer) -> Outcome<()> {
     }
     let spent = before.elapsed();
     let each = ms(spent) / f64::from(HANDSHAKES);
-    println!("handshakes, one after the other: {:.0} a second, {each:.2} ms each", 1e3 / each);
+    println!("sequential handshakes: {:.0}/s, {each:.2} ms each", 1e3 / each);
     Ok(())
 }
 
@@ -111,7 +112,7 @@ async fn round_trips(a: &mut Peer, at_a: LinkId, b: &mut Peer, at_b: LinkId) -> 
     }
     spent.sort();
     let us = |of_hundred: usize| ms(spent[ROUND_TRIPS * of_hundred / 100]) * 1e3;
-    println!("round trip of 100 B: median {:.0} µs, 99th of 100 {:.0} µs", us(50), us(99));
+    println!("round trip of 100 B: p50 {:.0} µs, p99 {:.0} µs", us(50), us(99));
     Ok(())
 }
 
@@ -137,7 +138,7 @@ async fn stream(
         }
     }
     let seconds = before.elapsed().as_secs_f64();
-    #[expect(clippy::cast_precision_loss, reason = "figures for people")]
+    #[expect(clippy::cast_precision_loss, reason = "approximate figures for display")]
     let (count, bytes) = (packets as f64, (packets * packet_bytes) as f64);
     println!(
         "{what}, one way: {:.0} MB/s, {:.0} packets/s",

@@ -1,11 +1,12 @@
-//! How long a durable batch takes in the log store, against bare writes with fdatasync.
+//! Benchmarks the latency of a durable batch in the log store against raw writes with fdatasync.
 //!
 //! ```text
 //! cargo run --release -p quorate-io --example store_bench [DIR] [SECONDS]
 //! ```
 //!
-//! `DIR` (default: the current directory) must be on the file system to be measured; a scratch
-//! directory is made in it and removed. Each batch is one entry that fills a block of 4 KiB.
+//! `DIR` (default: the current directory) must be on the file system to measure. A scratch
+//! directory is created in it and removed afterwards. Each batch is one entry that fills a 4 KiB
+//! block.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -20,7 +21,7 @@ use quorate_core::raft::{Entry, Index, Payload};
 use quorate_core::{LogId, PersistId, StorageOp, Term};
 use quorate_io::store::{Completion, Options, Store, open};
 
-/// An entry with this much data makes a frame of one block.
+/// Payload size at which an entry's frame occupies exactly one block.
 const DATA_BYTES: usize = 3_900;
 const BLOCK: usize = 4096;
 
@@ -41,19 +42,19 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 fn measure(scratch: &Path, time: Duration) -> Result<(), Box<dyn Error>> {
     println!("{:<44} {:>9} {:>9} {:>9} {:>11}", "", "p50 us", "p99 us", "max us", "batches/s");
-    bare(scratch, "bare write+fdatasync, file grows", 0, time)?;
-    bare(scratch, "bare write+fdatasync, zeros written ahead", 64 << 20, time)?;
+    bare(scratch, "raw write+fdatasync, growing file", 0, time)?;
+    bare(scratch, "raw write+fdatasync, pre-zeroed file", 64 << 20, time)?;
     for outstanding in [1, 16, 64] {
         store(scratch, outstanding, DATA_BYTES, time)?;
     }
     for outstanding in [64, 1024] {
         store(scratch, outstanding, 100, time)?;
     }
-    bare(scratch, "bare again, zeros written ahead", 64 << 20, time)?;
+    bare(scratch, "raw again, pre-zeroed file", 64 << 20, time)?;
     Ok(())
 }
 
-/// One block after the other, each with its own sync.
+/// Baseline: writes blocks sequentially and syncs after each one.
 fn bare(scratch: &Path, what: &str, ahead: usize, time: Duration) -> Result<(), Box<dyn Error>> {
     let path = scratch.join("bare");
     let file = OpenOptions::new().write(true).create(true).truncate(true).open(&path)?;
@@ -78,7 +79,7 @@ fn bare(scratch: &Path, what: &str, ahead: usize, time: Duration) -> Result<(), 
     Ok(())
 }
 
-/// So many batches are always under way; each completion hands in the next.
+/// Keeps `outstanding` batches in flight by submitting a new one on each completion.
 fn store(
     scratch: &Path,
     outstanding: u64,
@@ -88,7 +89,7 @@ fn store(
     let dir = scratch.join("store");
     let (send, done) = channel();
     let complete = move |completion: Completion| {
-        // The receiver goes first when the time is over.
+        // The receiver is dropped first when the benchmark ends.
         let _ = send.send(completion);
     };
     let (store, _) = open(&dir, Options::default(), complete)?;
@@ -131,7 +132,7 @@ fn run(
     Ok(latencies)
 }
 
-/// One entry; every thousandth batch drops what came before, as compaction does.
+/// Builds a batch with one entry. Every thousandth batch also compacts the log.
 fn batch(index: u64, data: &Bytes) -> Vec<StorageOp> {
     let log = LogId(1);
     let entry = Entry { index: Index(index), term: Term(1), payload: Payload::Data(data.clone()) };

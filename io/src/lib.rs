@@ -1,7 +1,8 @@
-//! What *happens* in a real node: sockets, multicast, the handshake, the log store, the
-//! database engine, config files.
+//! The I/O layer of a node: networking, discovery, the log store, the SQLite engine, configuration
+//! files and the Rust client.
 //!
-//! Nothing in here decides: decisions are `quorate-core`'s, and this crate carries them out.
+//! The cluster logic is in the pure state machines of `quorate-core`. This crate feeds them inputs
+//! and executes their outputs.
 
 #![deny(unsafe_code)]
 

@@ -1,33 +1,35 @@
-//! Whether a thread that has nothing to do should look again before it sleeps.
+//! Adaptive spin-wait. If its recent waits were short, an idle thread polls for 100 µs before it
+//! parks.
 //!
-//! One write is handed on some ten times between threads that have each little to do. To fall asleep and
-//! to be woken takes a processor longer than that, most of all in a virtual machine, where an idle
-//! processor is given back. So a thread whose waits have been short looks again for a moment, and lets
-//! others run between two looks. Where waits are long, as in a node at rest, it sleeps at once.
+//! A write passes between threads about ten times, and each does little work. Parking and waking a
+//! thread costs more than that work, especially in a virtual machine, where an idle CPU is returned
+//! to the hypervisor. The thread yields between polls. If its waits are long, as on an idle node,
+//! it parks immediately.
 
 use std::time::{Duration, Instant};
 
-/// A wait that is shorter is a short one.
+/// Waits below this duration count as short.
 const SHORT: Duration = Duration::from_millis(1);
-/// For so long it is looked again: the wait for an answer of another thread, not for a disk.
+/// How long to spin. This covers a response from another thread, but not disk I/O.
 const LOOKED_FOR: Duration = Duration::from_micros(100);
-/// So many short waits in a row say that the next will be one.
+/// The number of consecutive short waits after which the thread spins.
 const SHORT_IN_A_ROW: u8 = 3;
 
-/// The last waits of one thread.
+/// The recent wait history of one thread.
 #[derive(Debug, Default)]
 pub(crate) struct Lull {
-    /// Counted up to what is asked for.
+    /// Saturates at `SHORT_IN_A_ROW`.
     short_in_a_row: u8,
 }
 
 impl Lull {
-    /// How long to look again before sleeping; `None`: not at all.
+    /// Returns how long to spin before parking, or `None` to park immediately.
     pub(crate) fn patience(&self) -> Option<Duration> {
         (self.short_in_a_row >= SHORT_IN_A_ROW).then_some(LOOKED_FOR)
     }
 
-    /// Looks until something is there, if that is likely to be soon. The wait began at `began`.
+    /// Polls until a value is available or the spin time, measured from `began`, is used up.
+    /// Returns `None` without polling if recent waits were long.
     pub(crate) fn look<T>(&self, began: Instant, mut look: impl FnMut() -> Option<T>) -> Option<T> {
         let patience = self.patience()?;
         loop {
@@ -41,7 +43,7 @@ impl Lull {
         }
     }
 
-    /// The wait that began at `began` is over.
+    /// Records the end of the wait that started at `began`.
     pub(crate) fn ended(&mut self, began: Instant) {
         self.note(began.elapsed());
     }
@@ -57,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_thread_whose_last_waits_were_all_short_looks_again() {
+    fn spins_only_after_consecutive_short_waits() {
         let mut lull = Lull::default();
         for _ in 0..2 {
             for _ in 0..SHORT_IN_A_ROW {
@@ -67,7 +69,7 @@ mod tests {
                     looks += 1;
                     Some(())
                 });
-                assert_eq!((found, looks), (None, 0), "it sleeps at once");
+                assert_eq!((found, looks), (None, 0), "must not spin yet");
                 lull.note(SHORT / 2);
             }
             assert_eq!(lull.patience(), Some(LOOKED_FOR));
@@ -76,14 +78,14 @@ mod tests {
     }
 
     #[test]
-    fn looking_again_ends_when_something_is_there_or_its_time_is_up() {
+    fn spinning_stops_on_a_value_or_a_timeout() {
         let lull = Lull { short_in_a_row: SHORT_IN_A_ROW };
         let mut looks = 0;
         let third = lull.look(Instant::now(), || {
             looks += 1;
             (looks == 3).then_some(looks)
         });
-        // The machine may be so busy that the time was up before.
+        // On a busy machine the spin time may expire first.
         assert!(third == Some(3) || looks < 3);
         let began = Instant::now();
         assert_eq!(lull.look(began, || None::<()>), None);

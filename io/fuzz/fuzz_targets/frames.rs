@@ -1,5 +1,5 @@
-//! The stream of packets inside a link, as an authenticated but malicious peer could send it, and
-//! the records around it, as a stranger could change them.
+//! Fuzzes link framing: the plaintext packet stream, as an authenticated but malicious peer could
+//! send it, and the encrypted records, as an attacker on the network could modify them.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -35,21 +35,21 @@ fn plaintext(chunks: &[Vec<u8>]) {
     }
 }
 
-/// The first chunk is a genuine packet; the others follow it unsealed.
+/// Sends the first chunk as a valid encrypted packet and the remaining chunks as raw bytes.
 fn records(chunks: &[Vec<u8>]) {
     static CREDENTIALS: OnceLock<Credentials> = OnceLock::new();
     let credentials = CREDENTIALS.get_or_init(|| Credentials::derive("group", "password", None));
     let (initiator, hello) = Initiator::new(credentials, NodeId(1));
     let Ok((responder, challenge)) = Responder::challenge(credentials, NodeId(2), &hello) else {
-        unreachable!("a genuine hello is answered")
+        unreachable!("a valid hello is accepted")
     };
     let Ok((proving, proof)) = initiator.prove(&challenge) else {
-        unreachable!("a genuine challenge is answered")
+        unreachable!("a valid challenge is accepted")
     };
     let Ok((ours, answer)) = responder.answer(&proof) else {
-        unreachable!("a genuine proof is accepted")
+        unreachable!("a valid proof is accepted")
     };
-    let Ok(theirs) = proving.finish(&answer) else { unreachable!("a genuine answer is accepted") };
+    let Ok(theirs) = proving.finish(&answer) else { unreachable!("a valid answer is accepted") };
     let mut writer = FrameWriter::new(theirs.session.sealer);
     let mut reader = FrameReader::new(ours.session.opener);
     let Some((genuine, rest)) = chunks.split_first() else { return };
@@ -61,7 +61,7 @@ fn records(chunks: &[Vec<u8>]) {
     for chunk in rest {
         reader.buffer().extend_from_slice(chunk);
         match reader.next_packet() {
-            Ok(packet) => assert_eq!(packet, None, "garbage was taken for a packet"),
+            Ok(packet) => assert_eq!(packet, None, "garbage was accepted as a packet"),
             Err(_) => return,
         }
     }

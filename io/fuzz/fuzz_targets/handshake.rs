@@ -1,5 +1,5 @@
-//! The messages of the handshake, each replaced by or mixed with bytes from outside. Whoever does
-//! not know the credentials is refused.
+//! Fuzzes the handshake by modifying its messages in transit. Any modification must make the
+//! handshake fail.
 #![no_main]
 
 use std::sync::OnceLock;
@@ -12,8 +12,8 @@ use quorate_io::net::handshake::messages::{Initiator, Responder};
 fuzz_target!(|changes: Vec<(u8, u8, u8)>| {
     static CREDENTIALS: OnceLock<Credentials> = OnceLock::new();
     let credentials = CREDENTIALS.get_or_init(|| Credentials::derive("group", "password", None));
-    // Each change: which message, where, and what is added to the byte there. Says whether the
-    // message is another afterwards: two changes may undo each other.
+    // Each change is (message number, offset, value added to that byte). Returns whether the
+    // message differs afterwards, because two changes can cancel out.
     let change = |message: u8, bytes: &mut [u8]| {
         let before = bytes.to_vec();
         for (_, at, add) in changes.iter().filter(|(m, ..)| m % 4 == message) {
@@ -32,9 +32,9 @@ fuzz_target!(|changes: Vec<(u8, u8, u8)>| {
     let Ok((proving, mut proof)) = initiator.prove(&challenge) else { return };
     changed |= change(2, &mut proof);
     let Ok((_, mut answer)) = responder.answer(&proof) else {
-        return assert!(changed, "an untouched proof was refused");
+        return assert!(changed, "an unmodified proof was rejected");
     };
-    assert!(!changed, "a changed message was accepted by the responder");
+    assert!(!changed, "the responder accepted a modified message");
     changed |= change(3, &mut answer);
     assert_eq!(proving.finish(&answer).is_err(), changed);
 });

@@ -1,4 +1,4 @@
-//! Core's codec: packets and datagrams. What decodes must encode and decode to the same again.
+//! Fuzzes the packet and datagram codec of `quorate_core`. Any input that decodes must round-trip.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

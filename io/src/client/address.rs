@@ -1,4 +1,4 @@
-//! `quorate://host,host:port/database?key=value`: where a client begins, and how it behaves.
+//! Parses connection URLs of the form `quorate://host,host:port/database?key=value`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use quorate_core::client::{Reading, Strategy};
 use super::wire::PORT;
 use super::{ConnectError, Options};
 
-/// Read from a URL.
+/// A parsed connection URL.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Address {
     pub(super) options: Options,
@@ -16,26 +16,29 @@ pub(super) struct Address {
     pub(super) shard: Option<String>,
 }
 
-/// A database, and a shard of it.
+/// A database name and an optional shard name.
 type Place = (String, Option<String>);
 
-/// What may stand behind the question mark, for messages.
+/// The valid query parameters, for error messages.
 const KEYS: &str = "token, strategy, data-center, reading, timeout-ms, tls, tls-ca";
 
 impl Address {
     pub(super) fn parse(url: &str) -> Result<Self, ConnectError> {
         let (options, place) = Self::of_cluster(url)?;
         let (database, shard) = place.ok_or_else(|| ConnectError::Url {
-            problem: "the database is missing: quorate://host/database".to_owned(),
+            problem: "missing database name; expected quorate://host/database".to_owned(),
         })?;
         Ok(Self { options, database, shard })
     }
 
-    /// As [`Address::parse`], of a cluster, with or without a database.
+    /// Like [`Address::parse`], but the database is optional.
     pub(super) fn of_cluster(url: &str) -> Result<(Options, Option<Place>), ConnectError> {
         let wrong = |problem: String| ConnectError::Url { problem };
         let rest = url.strip_prefix("quorate://").ok_or_else(|| {
-            wrong("it begins with quorate://, as in quorate://host1,host2:2424/database".to_owned())
+            wrong(
+                "the URL must start with quorate://, as in quorate://host1,host2:2424/database"
+                    .to_owned(),
+            )
         })?;
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (hosts, path) =
@@ -51,7 +54,7 @@ impl Address {
     }
 }
 
-/// `database` or `database/shard`.
+/// Parses `database` or `database/shard`.
 fn place(path: &str) -> Result<Place, String> {
     let path = decoded(path)?;
     let (database, shard) = match path.split_once('/') {
@@ -59,13 +62,13 @@ fn place(path: &str) -> Result<Place, String> {
         None => (path.as_str(), None),
     };
     if database.is_empty() || shard.as_deref() == Some("") {
-        return Err("write /database or /database/shard behind the servers".to_owned());
+        return Err("expected /database or /database/shard after the server list".to_owned());
     }
     Ok((database.to_owned(), shard))
 }
 
 fn set(options: &mut Options, key: &str, value: String) -> Result<(), String> {
-    let unknown = |what: &str| Err(format!("{key}={value}: {what}"));
+    let unknown = |what: &str| Err(format!("invalid option {key}={value}: {what}"));
     match key {
         "token" => options.token = Some(value),
         "data-center" => options.data_center = Some(value),
@@ -73,32 +76,34 @@ fn set(options: &mut Options, key: &str, value: String) -> Result<(), String> {
         "tls" => match value.as_str() {
             "" | "1" | "true" | "on" => options.tls = true,
             "0" | "false" | "off" => options.tls = false,
-            _ => return unknown("write on or off"),
+            _ => return unknown("expected on or off"),
         },
         "timeout-ms" => match value.parse() {
             Ok(ms) => options.timeout = Duration::from_millis(ms),
-            Err(_) => return unknown("write a number of milliseconds"),
+            Err(_) => return unknown("expected a number of milliseconds"),
         },
         "strategy" => match value.as_str() {
             "sticky" => options.strategy = Strategy::Sticky,
             "round-robin-connect" => options.strategy = Strategy::RoundRobinConnect,
             "round-robin-request" => options.strategy = Strategy::RoundRobinRequest,
-            _ => return unknown("write sticky, round-robin-connect or round-robin-request"),
+            _ => return unknown("expected sticky, round-robin-connect or round-robin-request"),
         },
         "reading" => match value.as_str() {
             "session" => options.reading = Reading::Session,
             "local" => options.reading = Reading::Local,
             "linearizable" => options.reading = Reading::Linearizable,
-            _ => return unknown("write session, local or linearizable"),
+            _ => return unknown("expected session, local or linearizable"),
         },
-        _ => return Err(format!("there is no '{key}'; there are {KEYS}")),
+        _ => return Err(format!("unknown option '{key}'; valid options are {KEYS}")),
     }
     Ok(())
 }
 
-/// `host`, `host:port`, `[v6]` or `[v6]:port`.
+/// Parses `host`, `host:port`, `[v6]` or `[v6]:port`.
 fn seed(text: &str) -> Result<(String, u16), String> {
-    let wrong = || format!("'{text}' is no server: write host, host:port or [v6-address]:port");
+    let wrong = || {
+        format!("invalid server address '{text}': expected host, host:port or [v6-address]:port")
+    };
     let (host, port) = match text.strip_prefix('[') {
         Some(rest) => {
             let (host, rest) = rest.split_once(']').ok_or_else(wrong)?;
@@ -124,9 +129,10 @@ fn seed(text: &str) -> Result<(String, u16), String> {
     }
 }
 
-/// Takes `%41` for what it stands for.
+/// Decodes percent-escapes such as `%41`.
 fn decoded(text: &str) -> Result<String, String> {
-    let wrong = || format!("'{text}': behind % stand two hexadecimal digits");
+    let wrong =
+        || format!("invalid escape in '{text}': % must be followed by two hexadecimal digits");
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
     while let Some(byte) = rest.next() {
@@ -140,7 +146,7 @@ fn decoded(text: &str) -> Result<String, String> {
         };
         bytes.push(byte);
     }
-    String::from_utf8(bytes).map_err(|_| format!("'{text}' is not UTF-8"))
+    String::from_utf8(bytes).map_err(|_| format!("'{text}' does not decode to valid UTF-8"))
 }
 
 #[cfg(test)]
@@ -152,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_names_servers_a_database_and_what_is_wanted() {
+    fn parses_servers_database_and_options() {
         let address = Address::parse("quorate://a,b.example:99,[::1]:7,[fe80::1]/demo").unwrap();
         let seeds = [("a", 2424), ("b.example", 99), ("::1", 7), ("fe80::1", 2424)];
         let seeds: Vec<(String, u16)> = seeds.map(|(h, p)| (h.to_owned(), p)).to_vec();
@@ -172,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_of_a_cluster_may_leave_the_database_out() {
+    fn cluster_url_may_omit_the_database() {
         let (options, place) = Address::of_cluster("quorate://a,b:9?tls=on").unwrap();
         assert_eq!((options.servers.len(), options.tls, place), (2, true, None));
         let (_, place) = Address::of_cluster("quorate://a/demo/usa").unwrap();
@@ -181,11 +187,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_url_is_named() {
+    fn errors_name_the_invalid_part() {
         assert!(problem("http://a/demo").contains("quorate://"));
         assert!(problem("quorate://a").contains("database"));
         assert!(problem("quorate://a/").contains("/database"));
-        assert!(problem("quorate:///demo").contains("'' is no server"));
+        assert!(problem("quorate:///demo").contains("invalid server address ''"));
         assert!(problem("quorate://a:x/demo").contains("'a:x'"));
         assert!(problem("quorate://a:0/demo").contains("'a:0'"));
         assert!(problem("quorate://a b/demo").contains("'a b'"));

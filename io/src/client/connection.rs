@@ -1,4 +1,5 @@
-//! One connection to a node: made, greeted, read and written, until either end gives it up.
+//! A single connection from the client to a node: TCP and TLS setup, the hello, and the read/write
+//! loop.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,45 +19,46 @@ use super::wire::{self, ANSWER_BYTES_MAX, Hello, Incoming, MAGIC};
 #[cfg(test)]
 mod tests;
 
-/// Messages from nodes that may wait for the client's machine.
+/// Capacity of the channel from the connection tasks to the client's state machine.
 pub(super) const ARRIVALS_MAX: usize = 256;
 
-/// So much the system takes that it has not sent yet. Of what it holds nobody here can tell whether it
-/// moves, and by itself it holds megabytes: seconds on a slow link.
+/// Limit on unsent bytes in the kernel's socket buffer (`TCP_NOTSENT_LOWAT`). The client cannot
+/// observe the progress of buffered data, and by default the kernel buffers megabytes, which take
+/// seconds on a slow link.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 128 * 1024;
 
-/// What connections tell.
+/// An event that a connection task reports to the driver.
 #[derive(Debug)]
 pub(super) enum Arrival {
-    /// The node has sent something.
+    /// A message was received from the node.
     Message(ConnectionId, ToClient),
-    /// Part of a long message has come from the node, or gone to it.
+    /// Part of a large message was sent or received, so the connection is alive.
     Part(ConnectionId),
-    /// It is over; why.
+    /// The connection was closed, for the given reason.
     Closed(ConnectionId, String),
 }
 
-/// How connections are made.
+/// Authentication and TLS settings for new connections.
 #[derive(Clone)]
 pub(super) struct Way {
     pub(super) token: Option<Arc<str>>,
-    /// Whether the token must stay on this host.
+    /// Whether the token may be sent only to servers on this host.
     pub(super) token_is_local: bool,
     pub(super) tls: Option<TlsConnector>,
-    /// The file with the authorities that are trusted, if not the system's are.
+    /// PEM file with the trusted CA certificates. `None` uses the system trust store.
     pub(super) authorities: Option<Arc<Path>>,
-    /// The one server whose certificate need not be good.
+    /// The local server whose certificate is not verified, and the connector to use for it.
     pub(super) own: Option<(SocketAddr, TlsConnector)>,
-    /// The names by which addresses were given: certificates are checked against them.
+    /// The configured host name of each resolved address. Certificates are verified against it.
     pub(super) names: Arc<BTreeMap<SocketAddr, String>>,
-    /// What the cluster calls the server that is dialled, of which only the cluster has told.
+    /// The dialed server's name in the cluster layout. Used if its address was not configured.
     pub(super) called: Option<String>,
 }
 
 impl Way {
-    /// Looks again whom to trust: an authority is renewed as certificates are, and a client may run for longer than
-    /// both. What is wrong by now changes nothing.
+    /// Reloads the trusted CA certificates, because a long-running client can outlive a CA
+    /// rotation. Keeps the previous ones if loading fails.
     pub(super) fn trust_again(&mut self) {
         if self.tls.is_some()
             && let Ok(connector) = super::tls::connector(self.authorities.as_deref())
@@ -71,8 +73,11 @@ impl Way {
         self.token.as_deref().filter(|_| local || !self.token_is_local).map(str::to_owned)
     }
 
-    /// For whom a certificate may be. Of a server that was not named by its name the cluster's word is taken: it
-    /// comes from one whose certificate was good.
+    /// Returns the names for which the certificate of `to` may be issued, in the order to try them.
+    ///
+    /// A configured server must match its configured name. For any other server the name in the
+    /// layout is accepted too, because the layout came from a server whose certificate was
+    /// verified.
     fn expected(&self, to: SocketAddr) -> Vec<ServerName<'static>> {
         let by_name = |name: &String| ServerName::try_from(name.clone()).ok();
         let address = ServerName::IpAddress(to.ip().into());
@@ -83,7 +88,7 @@ impl Way {
     }
 }
 
-/// Whether a certificate is good, and for somebody else.
+/// Whether `error` means that the certificate is trusted but issued for a different name.
 fn is_for_another(error: &std::io::Error) -> bool {
     use tokio_rustls::rustls::{CertificateError as Bad, Error};
     let error = error.get_ref().and_then(|error| error.downcast_ref::<Error>());
@@ -93,7 +98,7 @@ fn is_for_another(error: &std::io::Error) -> bool {
     )
 }
 
-/// Runs a connection until it is over; nobody sends any more: then it is closed.
+/// Runs a connection until it fails, the server closes it, or the sender of `outgoing` is dropped.
 pub(super) async fn run(
     id: ConnectionId,
     to: SocketAddr,
@@ -102,8 +107,8 @@ pub(super) async fn run(
     arrivals: mpsc::Sender<Arrival>,
 ) {
     let ended = connect(id, to, &way, outgoing, &arrivals).await;
-    let why = ended.err().unwrap_or_else(|| "the server has closed the connection".to_owned());
-    // Nobody is there to hear it: so be it.
+    let why = ended.err().unwrap_or_else(|| "connection closed by the server".to_owned());
+    // The driver may already have stopped.
     let _ = arrivals.send(Arrival::Closed(id, why)).await;
 }
 
@@ -131,19 +136,19 @@ async fn connect(
         match secured {
             Ok(stream) => return talk(id, stream, token, outgoing, arrivals).await,
             Err(error) if is_for_another(&error) && expected.peek().is_some() => {}
-            Err(error) => return Err(format!("no TLS came about: {error}")),
+            Err(error) => return Err(format!("TLS handshake failed: {error}")),
         }
     }
     Err(GIVEN_UP.to_owned())
 }
 
-const GIVEN_UP: &str = "given up";
+const GIVEN_UP: &str = "connection attempt canceled";
 
 async fn dial(
     to: SocketAddr,
     outgoing: &mut mpsc::UnboundedReceiver<ToServer>,
 ) -> Result<TcpStream, String> {
-    // Whoever dialled closes by dropping his end.
+    // The driver cancels the attempt by dropping its sender.
     let stream = tokio::select! {
         stream = TcpStream::connect(to) => stream.map_err(|error| error.to_string())?,
         () = closed(outgoing) => return Err(GIVEN_UP.to_owned()),
@@ -154,30 +159,32 @@ async fn dial(
     Ok(stream)
 }
 
-/// Nothing is sent before the machine has heard the welcome: until then only its end is awaited.
+/// Waits until the sender is dropped. No message is lost here, because the state machine sends
+/// nothing before it has received the server's welcome.
 async fn closed(outgoing: &mut mpsc::UnboundedReceiver<ToServer>) {
     while outgoing.recv().await.is_some() {}
 }
 
-/// What moves while no whole message does.
+/// Detects progress on a connection while a large message is only partly transferred.
 #[derive(Default)]
 struct Moving {
-    /// So many bytes of the next message from the node had come.
+    /// Bytes of the next incoming message that were buffered at the last check.
     came: usize,
-    /// The node did not take at once all that was sent last.
+    /// Whether the last write left data unsent because the socket was full.
     full: bool,
-    /// It has taken more since, and so it has what went before.
+    /// Whether a full socket has since accepted more data, which shows that the node is reading.
     went: bool,
 }
 
 impl Moving {
-    /// So much was written, and so much is left.
+    /// Records a write of `written` bytes that left `left` bytes unsent.
     fn wrote(&mut self, written: usize, left: usize) {
         self.went |= self.full && written > 0;
         self.full = left > 0;
     }
 
-    /// Whether anything has moved since this was last asked, now that so much of the next message is here.
+    /// Returns whether any data was transferred since the last call. `came` is the number of bytes
+    /// of the next incoming message that are buffered now.
     fn has_moved(&mut self, came: usize) -> bool {
         let more = std::mem::replace(&mut self.came, came) != came && came > 0;
         std::mem::take(&mut self.went) || more
@@ -220,7 +227,8 @@ async fn talk(
                         asks |= matches!(message, ToServer::Ping(_));
                         wire::frame(&message, &mut out);
                     }
-                    // Whether the node is there is answered behind all that is on its way.
+                    // The reply to a ping queues behind all data in flight, so report partial
+                    // progress as a sign of life.
                     if asks && moving.has_moved(incoming.part()) {
                         let _ = arrivals.send(Arrival::Part(id)).await;
                     }

@@ -1,4 +1,5 @@
-//! Drives the pure machine of a client: its connections, its clock, and whoever asks.
+//! The background task that drives the client's pure state machine with connections, timers and
+//! application requests.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,48 +19,49 @@ use tokio::task::JoinHandle;
 
 use super::connection::{self, ARRIVALS_MAX, Arrival, Way};
 
-/// What the application asks for.
+/// A request from the application to the driver.
 #[derive(Debug)]
 pub(super) enum Ask {
     Request(Box<Request>, oneshot::Sender<Answer>),
-    /// Nobody waits for the answer.
+    /// A request whose response is discarded.
     Post(Box<Request>),
 }
 
-/// What the application may look at.
+/// The client's current view of the cluster and of its own connections.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct View {
-    /// The cluster, as far as it is known.
+    /// The latest known cluster layout.
     pub layout: Arc<Layout>,
-    /// The copies that are not whole, by log and server, as the server in use knows: see
-    /// [`View::copies`].
+    /// The copies that are not complete, by log and server, as reported by the current server.
+    /// [`View::copies`] returns the same with names.
     pub unwhole: Arc<Vec<(LogId, NodeId, CopyReport)>>,
-    /// The server in use; `None`: there is none.
+    /// The server that the client is using, or `None` if it is not connected.
     pub using: Option<NodeId>,
-    /// What became of the last connection to each address that led nowhere.
+    /// The most recent connection error for each address that failed.
     pub problems: BTreeMap<SocketAddr, String>,
-    /// Why no server wants this client.
+    /// The reason, if the cluster has permanently rejected this client.
     pub refused: Option<String>,
 }
 
-/// A copy of a shard that is not whole.
+/// A copy of a shard that is not complete, for example because it is still being transferred.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CopyNews {
-    /// Its database.
+    /// The database name.
     pub database: String,
-    /// Its shard.
+    /// The shard name.
     pub shard: String,
-    /// The name of the server that has it, or the start of its id when it has left.
+    /// The name of the server that holds the copy, or a prefix of its id if it has left the
+    /// cluster.
     pub server: String,
-    /// The last entry of the shard's log that is in it: the LSN.
+    /// The log sequence number: the index of the last log entry applied to the copy.
     pub lsn: u64,
-    /// What it is: if it is received from another server, how many bytes of how many, at which rate.
+    /// The state of the copy, including size, progress and rate during a transfer.
     pub state: CopyState,
 }
 
 impl View {
-    /// The copies that are not whole, by database, shard and server: those that wait for something, and
-    /// those on their way, told anew every second.
+    /// Returns the copies that are waiting or being transferred, sorted by database, shard and
+    /// server. The server updates this information every second.
     #[must_use]
     pub fn copies(&self) -> Vec<CopyNews> {
         let named = self.unwhole.iter().filter_map(|(log, node, report)| {
@@ -79,7 +81,7 @@ impl View {
         all
     }
 
-    /// The problems in one line; empty: there are none.
+    /// Formats the connection errors as one line, which is empty if there are none.
     #[must_use]
     pub fn problems(&self) -> String {
         let problem = |(address, why): (&SocketAddr, &String)| format!("{address}: {why}");
@@ -87,27 +89,29 @@ impl View {
     }
 }
 
-/// Addresses whose trouble is remembered.
+/// Maximum number of addresses for which a connection error is kept.
 const PROBLEMS_MAX: usize = 64;
 
-/// How long it is tried to undo a transaction: by then its owner has ended it.
+/// Timeout for rolling back an unclaimed transaction. After this long the owner has aborted it
+/// anyway.
 const UNDO_WITHIN: Duration = Duration::from_secs(5);
 
-/// After so many requests it is looked whose caller has given up.
+/// Requests whose callers stopped waiting are purged once per this many requests.
 const FORGET_EVERY: u64 = 64;
 
-/// A connection that the machine has wanted, and still wants.
+/// A connection that the state machine has opened and not yet closed.
 struct Connection {
     address: SocketAddr,
     send: mpsc::UnboundedSender<ToServer>,
-    /// The node has sent something.
+    /// Whether any message was received on this connection.
     heard: bool,
 }
 
-/// While no server is in use their names are looked up again so often.
+/// Interval at which host names are resolved again while the client has no server.
 const LOOK_UP_AGAIN: Duration = Duration::from_secs(5);
 
-/// The servers by the names that they were given by. Where they are may change while all of them are down.
+/// Resolves the configured host names periodically, because their addresses can change while all
+/// servers are down.
 pub(super) struct Lookup {
     servers: Arc<[(String, u16)]>,
     known: Arc<Layout>,
@@ -127,7 +131,7 @@ impl Lookup {
         resolved.keys().copied().chain(known).collect()
     }
 
-    /// Waits until it is time, and until somebody is found. May be given up at any time, and gone on with.
+    /// Waits until the next lookup is due and retries until a name resolves. Cancel safe.
     async fn again(&mut self) -> BTreeMap<SocketAddr, String> {
         loop {
             if self.under_way.is_none() {
@@ -145,10 +149,11 @@ impl Lookup {
     }
 }
 
-/// Who waits for an answer.
+/// The caller of a request that is in flight.
 struct Waiting {
     answer: oneshot::Sender<Answer>,
-    /// Of which database and shard a transaction is begun, if one is: it is undone if nobody takes it.
+    /// The database and shard, if the request begins a transaction. The transaction is rolled back
+    /// if the caller is gone when the response arrives.
     begins: Option<(String, Option<String>)>,
 }
 
@@ -190,7 +195,7 @@ impl Driver {
         }
     }
 
-    /// Runs until nobody can ask any more. What is on its way then is given up.
+    /// Runs until all client handles are dropped. Requests still in flight are abandoned.
     pub(super) async fn run(mut self) {
         loop {
             self.carry_out();
@@ -250,7 +255,7 @@ impl Driver {
         }
     }
 
-    /// Nobody has taken a transaction that is open by now.
+    /// Rolls back a transaction whose caller stopped waiting before it was opened.
     fn undo(&mut self, begun: Option<(String, Option<String>)>, of: TransactionId) {
         let Some((database, shard)) = begun else { return };
         let (transaction, kind) = (Transaction::default(), Kind::Abandon(of));
@@ -259,7 +264,7 @@ impl Driver {
         self.asked(Ask::Post(Box::new(request)));
     }
 
-    /// Who does not wait any more need not be kept.
+    /// Forgets the requests whose callers have stopped waiting.
     fn forget_gone(&mut self) {
         let gone: Vec<TicketId> =
             self.waiting.iter().filter(|(_, w)| w.answer.is_closed()).map(|(t, _)| *t).collect();
@@ -312,7 +317,7 @@ impl Driver {
                     tokio::spawn(connection::run(id, address, way, outgoing, arrive));
                 }
                 Output::Send(id, message) => {
-                    // One that is over says so itself.
+                    // If the send fails, the connection task reports the closure itself.
                     if let Some(connection) = self.connections.get(&id) {
                         let _ = connection.send.send(message);
                     }
@@ -320,7 +325,7 @@ impl Driver {
                 Output::Close(id) => {
                     let closed = self.connections.remove(&id);
                     if let Some(connection) = closed.filter(|connection| !connection.heard) {
-                        self.note_problem(connection.address, "it does not answer".to_owned());
+                        self.note_problem(connection.address, "no response".to_owned());
                     }
                 }
                 Output::Answer(ticket, answer) => {

@@ -26,7 +26,7 @@
 //!     .add("UPDATE account SET sum = sum + ? WHERE id = ?", (100, 2))
 //!     .run()
 //!     .await?;
-//! assert_eq!(results[0].affected(), 1);
+//! assert_eq!(results[0].rows_affected(), 1);
 //! # Ok(())
 //! # }
 //! ```
@@ -93,7 +93,8 @@
 //! What decides is `quorate_core::client`, a pure machine that the simulator puts through crashes and
 //! cut networks; here are its sockets and its clock.
 
-/// Hands a macro the tuples of one to eight, each as the names of its types with their places.
+/// Invokes a macro with the tuples of one to eight elements, each given as type parameters with
+/// their indexes.
 macro_rules! for_tuples {
     ($each:ident) => {
         $each! {
@@ -143,44 +144,45 @@ use address::Address;
 use connection::Way;
 use driver::{Ask, Driver, Lookup};
 
-/// Between two lookups of names that nobody knows yet.
+/// Delay before retrying when no host name resolves.
 const NAMES_PAUSE: Duration = Duration::from_millis(500);
-/// What a request is longer than its statements, at most.
+/// Upper bound on the bytes that a request needs in addition to its statements.
 const HEAD_BYTES: usize = 4096;
-/// Calls that may wait for the client's machine; more callers wait for their turn.
+/// Capacity of the request channel to the driver. Further callers wait.
 const ASKS_MAX: usize = 256;
 
-/// Where a client begins and how it behaves.
+/// Connection options for a [`Client`].
 #[derive(Clone, PartialEq, Debug)]
 pub struct Options {
-    /// Servers to begin with, by name or address, and port: any one tells of all others.
+    /// Seed servers as (host name or IP address, port). One reachable server is enough: the client
+    /// learns the others from it.
     pub servers: Vec<(String, u16)>,
     /// A user's token, or the node's admin token.
     pub token: Option<String>,
     /// Send the token only to servers on this host. Set this for an admin token.
     pub token_is_local: bool,
-    /// A layout that another client has learned. Its servers are tried in addition to `servers`.
+    /// A layout learned by another client. Its servers are tried in addition to `servers`.
     pub known_layout: Arc<Layout>,
-    /// Which server is asked.
+    /// How the client chooses a server.
     pub strategy: Strategy,
-    /// The data centre that the client is in: its servers come first.
+    /// The client's data center. Servers in it are preferred.
     pub data_center: Option<String>,
-    /// What reads must have seen.
+    /// The consistency level of reads.
     pub reading: Reading,
-    /// How long a call may take; connecting, too.
+    /// Timeout for connecting and for each call, including retries.
     pub timeout: Duration,
-    /// Speak TLS.
+    /// Whether to use TLS.
     pub tls: bool,
-    /// A PEM file with the authorities that are trusted; without it the system's.
+    /// A PEM file with the trusted CA certificates. `None` uses the system trust store.
     pub tls_ca: Option<PathBuf>,
-    /// A server on this machine that is known by its data directory: with TLS any certificate of its is taken, for
-    /// nothing comes between.
+    /// A server on this host whose address was read from its data directory. Its TLS certificate is
+    /// not verified, because the connection does not leave the host.
     pub own: Option<SocketAddr>,
 }
 
 impl Options {
-    /// The usual ones: one server is used until it is gone, reads see what was done before, calls take
-    /// 10 seconds at most.
+    /// Returns the default options: the client stays with one server until it fails, reads have
+    /// session consistency, and the timeout is 10 seconds.
     #[must_use]
     pub fn new(servers: Vec<(String, u16)>) -> Self {
         Self {
@@ -198,21 +200,20 @@ impl Options {
         }
     }
 
-    /// Those of a URL as [`Client::connect`] takes it, with its database and its shard: for programs that
-    /// change some of them before they connect.
+    /// Parses a URL in the format of [`Client::connect`] into options, a database name and an
+    /// optional shard name. Use this to adjust the options before connecting.
     ///
     /// # Errors
-    /// [`ConnectError::Url`].
+    /// [`ConnectError::Url`] if the URL is invalid.
     pub fn parse(url: &str) -> Result<(Self, String, Option<String>), ConnectError> {
         let Address { options, database, shard } = Address::parse(url)?;
         Ok((options, database, shard))
     }
 
-    /// As [`Options::parse`], for programs that learn the database elsewhere: the URL may leave it out,
-    /// as in `quorate://host1,host2`.
+    /// Like [`Options::parse`], but the URL may omit the database, as in `quorate://host1,host2`.
     ///
     /// # Errors
-    /// [`ConnectError::Url`].
+    /// [`ConnectError::Url`] if the URL is invalid.
     pub fn of_cluster(url: &str) -> Result<(Self, Option<String>, Option<String>), ConnectError> {
         let (options, place) = Address::of_cluster(url)?;
         let (database, shard) = place.map_or((None, None), |(db, shard)| (Some(db), shard));
@@ -220,93 +221,94 @@ impl Options {
     }
 }
 
-/// Why a client could not begin.
+/// An error while connecting to a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ConnectError {
-    /// The URL is wrong.
-    #[error("the address of the cluster is wrong: {problem}")]
+    /// The connection URL is invalid.
+    #[error("invalid connection URL: {problem}")]
     Url {
-        /// What about it.
+        /// The invalid part and the expected form.
         problem: String,
     },
-    /// None of the names stands for an address.
-    #[error("no address is known for {names}: {problem}")]
+    /// None of the host names resolved to an address.
+    #[error("cannot resolve {names}: {problem}")]
     Names {
-        /// Which.
+        /// The host names, separated by commas.
         names: String,
-        /// What the system says.
+        /// The resolver's error.
         problem: String,
     },
-    /// TLS cannot be set up.
-    #[error("TLS: {problem}")]
+    /// The TLS configuration could not be loaded.
+    #[error("cannot set up TLS: {problem}")]
     Tls {
-        /// Why.
+        /// The cause.
         problem: String,
     },
-    /// No server was there in time.
-    #[error("no server is in reach: {problems}")]
+    /// No server responded before the timeout.
+    #[error("no server is reachable: {problems}")]
     NoServer {
-        /// What became of the last connection to each address.
+        /// The most recent connection error for each address.
         problems: String,
     },
-    /// A server does not let this client in, and no other one would.
-    #[error("the cluster does not let this client in: {reason}")]
+    /// A server rejected this client for a reason that applies to all servers, such as an invalid
+    /// token.
+    #[error("the cluster rejected this client: {reason}")]
     Refused {
-        /// Why.
+        /// The reason given by the server.
         reason: String,
     },
-    /// The operating system gives no randomness.
-    #[error("the operating system gives no randomness")]
+    /// The operating system's random number generator failed.
+    #[error("cannot read random bytes from the operating system")]
     Random,
 }
 
-/// Why a call was not done, or not certainly.
+/// An error returned by a client call.
 #[derive(Clone, PartialEq, Debug, Error)]
 pub enum Error {
-    /// SQL: the statement is wrong, or violates a constraint, or is too large. Nothing of it is left.
+    /// A statement is invalid, violates a constraint or exceeds a limit. No changes were made.
     #[error("{0}")]
     Sql(SqlError),
-    /// The cluster says why not. Nothing is left of it, but for
-    /// [`ShardError::CommittedBelowQuorum`] and [`ShardError::AlreadyDone`], which say so.
+    /// The shard rejected the request. No changes were made, except with
+    /// [`ShardError::CommittedBelowQuorum`] and [`ShardError::AlreadyDone`].
     #[error("{0}")]
     Shard(ShardError),
-    /// Nothing was done in the time that it had.
-    #[error("it was not done in the time that it had: {last}")]
+    /// The request timed out and was not applied.
+    #[error("request timed out and was not applied: {last}")]
     TimedOut {
-        /// What stood in the way last.
+        /// The error of the last attempt.
         last: String,
     },
-    /// It may be done or not: it was sent, and no server could say what became of it.
-    #[error("whether it was done is not known: {last}")]
+    /// The request was sent, but no server could confirm whether it was applied.
+    #[error("outcome unknown, the request may or may not have been applied: {last}")]
     OutcomeUnknown {
-        /// What stood in the way last.
+        /// The error of the last attempt.
         last: String,
     },
-    /// It was not begun: too many calls are under way.
-    #[error("too many calls are under way")]
+    /// Too many requests are in flight. This one was not sent.
+    #[error("too many requests in flight; this request was not sent, retry later")]
     Busy,
-    /// It was not begun: statement and parameters are longer than a request may be.
-    #[error("the request has {bytes} bytes, and {max} are the most: split it")]
+    /// The statements and parameters exceed the request size limit. The request was not sent.
+    #[error("request too large: {bytes} bytes, limit is {max}; split it into smaller requests")]
     TooLarge {
-        /// Its length.
+        /// The size of the request in bytes.
         bytes: usize,
-        /// The longest.
+        /// The limit in bytes.
         max: usize,
     },
-    /// The user of this client may not. Nothing was done.
-    #[error("this client may not do that: {0}")]
+    /// The client's user lacks the required permission. No changes were made.
+    #[error("permission denied: {0}")]
     Denied(String),
-    /// No server wants this client (any more). Nothing was done.
-    #[error("the cluster does not let this client in: {0}")]
+    /// The cluster does not accept this client, or no longer does. No changes were made.
+    #[error("the cluster rejected this client: {0}")]
     Refused(String),
-    /// A result has not the column that was asked for, or another number of rows.
+    /// A column of the result is missing or has an unexpected type.
     #[error(transparent)]
     Column(#[from] ColumnError),
-    /// One row was asked for.
-    #[error("one row was asked for, and the result has {0}")]
+    /// One row was expected, but the query returned this many.
+    #[error("expected one row, but the query returned {0}")]
     NotOneRow(usize),
-    /// The runtime on which the client was made has ended.
-    #[error("the client's runtime has ended")]
+    /// The Tokio runtime on which the client was created has shut down.
+    #[error("the client is closed because its Tokio runtime has shut down")]
     Closed,
 }
 
@@ -324,30 +326,32 @@ impl From<ClientError> for Error {
     }
 }
 
-/// What a write has done.
+/// The result of a write.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Executed {
-    /// Rows that it returned (`RETURNING`), and how many it changed.
+    /// The rows returned by `RETURNING`, and the number of rows changed.
     pub rows: Rows,
-    /// The entry of the shard's log that the content stands at: the LSN.
+    /// The log sequence number: the index that the shard's log had reached after the write.
     pub lsn: u64,
 }
 
 impl Executed {
-    /// Rows that the statement itself inserted, updated or deleted; not its triggers.
+    /// The number of rows that the statement inserted, updated or deleted, excluding changes by
+    /// triggers.
     #[must_use]
     pub fn affected(&self) -> u64 {
         self.rows.affected()
     }
 
-    /// The rowid of the last row that it inserted.
+    /// The rowid of the last row that the statement inserted.
     #[must_use]
     pub fn last_insert_rowid(&self) -> Option<i64> {
         self.rows.last_insert_rowid()
     }
 }
 
-/// A client of one database, or one shard of it. See the module's documentation.
+/// A handle to one shard of a database. Cloning is cheap. See the [module documentation](self) for
+/// examples and guarantees.
 #[derive(Clone, Debug)]
 pub struct Client {
     asks: mpsc::Sender<Ask>,
@@ -359,22 +363,28 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects by `quorate://host,host:port/database/shard?key=value`: the port is 2424 unless given, the
-    /// shard `main`. Keys: `token`, `strategy` (`sticky`, `round-robin-connect`,
-    /// `round-robin-request`), `data-center`, `reading` (`session`, `local`, `linearizable`),
-    /// `timeout-ms`, `tls` (`on`, `off`), `tls-ca` (a PEM file).
+    /// Connects using a URL of the form `quorate://host,host:port/database/shard?key=value`.
+    ///
+    /// The default port is 2424 and the default shard is `main`. The options are:
+    /// - `token`: a user's token
+    /// - `strategy`: `sticky`, `round-robin-connect` or `round-robin-request`
+    /// - `data-center`: the data center whose servers are preferred
+    /// - `reading`: the read consistency, one of `session`, `local` and `linearizable`
+    /// - `timeout-ms`: the timeout for connecting and for each call
+    /// - `tls`: `on` or `off`
+    /// - `tls-ca`: a PEM file with the trusted CA certificates; implies `tls=on`
     ///
     /// # Errors
-    /// [`ConnectError`], after the time-out at most.
+    /// [`ConnectError`] if the URL is invalid or no server accepts the client within the timeout.
     pub async fn connect(url: &str) -> Result<Self, ConnectError> {
         let Address { options, database, shard } = Address::parse(url)?;
         Self::with(options, &database, shard.as_deref()).await
     }
 
-    /// Connects to a database, or one shard of it.
+    /// Connects to a database, or to one of its shards, with the given options.
     ///
     /// # Errors
-    /// [`ConnectError`], after the time-out at most.
+    /// [`ConnectError`] if no server accepts the client within the timeout.
     pub async fn with(
         options: Options,
         database: &str,
@@ -384,12 +394,12 @@ impl Client {
         let client = loop {
             let begun = Self::beginning(options.clone(), database, shard);
             match tokio::time::timeout_at(end, begun).await {
-                // Where servers are started together a name may come with its server.
+                // If the client and the servers start together, the DNS records may not exist yet.
                 Ok(Err(ConnectError::Names { .. })) if Instant::now() + NAMES_PAUSE < end => {
                     tokio::time::sleep(NAMES_PAUSE).await;
                 }
                 Ok(begun) => break begun?,
-                Err(_) => return Err(no_names(&options.servers, "nobody answers")),
+                Err(_) => return Err(no_names(&options.servers, "DNS lookup timed out")),
             }
         };
         let left = end.saturating_duration_since(Instant::now());
@@ -397,8 +407,8 @@ impl Client {
         Ok(client.timeout(timeout))
     }
 
-    /// As [`Client::with`], without waiting for a server: each call waits for one, as long as it may take.
-    /// [`Client::connected`] tells when there is one.
+    /// Like [`Client::with`], but returns without waiting for a connection. Each call then waits
+    /// for a server within its own timeout. Use [`Client::connected`] to wait explicitly.
     ///
     /// # Errors
     /// [`ConnectError::Names`], [`ConnectError::Tls`] or [`ConnectError::Random`].
@@ -447,10 +457,11 @@ impl Client {
         })
     }
 
-    /// Waits until a server is in use, for the time-out at most.
+    /// Waits until the client is connected to a server.
     ///
     /// # Errors
-    /// [`ConnectError::Refused`], or [`ConnectError::NoServer`].
+    /// [`ConnectError::Refused`] if the cluster rejects the client, or [`ConnectError::NoServer`]
+    /// if the timeout expires.
     pub async fn connected(&self) -> Result<(), ConnectError> {
         let mut view = self.view.clone();
         let there = view.wait_for(|view| view.using.is_some() || view.refused.is_some());
@@ -462,60 +473,61 @@ impl Client {
         if there { Ok(()) } else { Err(ConnectError::NoServer { problems: view.problems() }) }
     }
 
-    /// The same client, for another shard of the database.
+    /// Returns a clone of this client that uses another shard of the same database.
     #[must_use]
     pub fn shard(&self, shard: &str) -> Self {
         Self { shard: Some(shard.into()), ..self.clone() }
     }
 
-    /// The same client, for another database.
+    /// Returns a clone of this client that uses the default shard of another database.
     #[must_use]
     pub fn database(&self, database: &str) -> Self {
         Self { database: database.into(), shard: None, ..self.clone() }
     }
 
-    /// The same client, whose calls may take so long.
+    /// Returns a clone of this client with a different timeout for each call.
     #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
     }
 
-    /// The same client, whose reads must have seen this.
+    /// Returns a clone of this client with a different read consistency.
     #[must_use]
     pub fn reading(&self, reading: Reading) -> Self {
         Self { reading, ..self.clone() }
     }
 
-    /// Reads. A statement that writes is refused: that is for [`Client::execute`].
+    /// Runs a read-only statement. A statement that writes is rejected; use [`Client::execute`] for
+    /// it.
     ///
     /// # Errors
-    /// [`enum@Error`].
+    /// See [`enum@Error`].
     pub async fn query(&self, sql: &str, params: impl Params) -> Result<Rows, Error> {
         let statements = vec![params.statement(sql)];
         let done = self.ask(statements, Kind::Read(self.reading)).await?;
         Ok(first(done.rows))
     }
 
-    /// Reads rows as tuples.
+    /// Runs a read-only statement and converts each row to `T`, usually a tuple.
     ///
     /// # Errors
-    /// [`enum@Error`]; [`Error::Column`] if a row does not fit.
+    /// As [`Client::query`], and [`Error::Column`] if a row cannot be converted.
     pub async fn fetch<T: FromRow>(&self, sql: &str, params: impl Params) -> Result<Vec<T>, Error> {
         self.query(sql, params).await?.fetch()
     }
 
-    /// Reads the one row that there is.
+    /// Runs a read-only statement that must return exactly one row.
     ///
     /// # Errors
-    /// [`enum@Error`]; [`Error::NotOneRow`] if there is none, or more than one.
+    /// As [`Client::fetch`], and [`Error::NotOneRow`] if there is no row or more than one.
     pub async fn fetch_one<T: FromRow>(&self, sql: &str, params: impl Params) -> Result<T, Error> {
         self.query(sql, params).await?.fetch_one()
     }
 
-    /// Reads the one row that there is, if there is one.
+    /// Runs a read-only statement that must return at most one row.
     ///
     /// # Errors
-    /// [`enum@Error`]; [`Error::NotOneRow`] if there is more than one.
+    /// As [`Client::fetch`], and [`Error::NotOneRow`] if there is more than one row.
     pub async fn fetch_optional<T: FromRow>(
         &self,
         sql: &str,
@@ -524,22 +536,25 @@ impl Client {
         self.query(sql, params).await?.fetch_optional()
     }
 
-    /// Writes, or may: done once.
+    /// Runs a statement that may write. On success it was applied exactly once, even if it was
+    /// retried.
     ///
     /// # Errors
-    /// [`enum@Error`].
+    /// See [`enum@Error`].
     pub async fn execute(&self, sql: &str, params: impl Params) -> Result<Executed, Error> {
         let done = self.ask(vec![params.statement(sql)], Kind::Write).await?;
         Ok(Executed { lsn: done.at.index.0, rows: first(done.rows) })
     }
 
-    /// Runs statements together as they are, for programs that pass on what others ask: reads as one
-    /// state, a write done once, the steps of a transaction. Says where the shard's log stood, and the
-    /// result of each statement. A transaction that is begun so is undone by nobody but who asks for it,
-    /// and by the owner in time.
+    /// Sends `statements` as one request of the given `kind`: a read of one consistent state, an
+    /// exactly-once write, or a step of an interactive transaction. Returns the log position and
+    /// the result of each statement.
+    ///
+    /// This low-level call is meant for proxies. The client does not roll back a transaction begun
+    /// this way: the caller must end it, or it stays open until the owner's timeout aborts it.
     ///
     /// # Errors
-    /// [`enum@Error`]: none of them is done.
+    /// See [`enum@Error`]. The statements are never applied partially.
     pub async fn run(&self, statements: Vec<Statement>, kind: Kind) -> Result<Done, Error> {
         self.ask(statements, kind).await
     }
@@ -549,7 +564,7 @@ impl Client {
     /// [`Client::query`] otherwise.
     ///
     /// # Errors
-    /// [`enum@Error`].
+    /// See [`enum@Error`].
     pub async fn run_with_state(
         &self,
         state: &mut quorate_core::engine::ConnectionState,
@@ -569,36 +584,35 @@ impl Client {
         result.map(|done| first(done.rows))
     }
 
-    /// Statements that are done together or not at all.
+    /// Starts a batch of statements that are applied atomically.
     #[must_use]
     pub fn batch(&self) -> Batch {
         Batch { client: self.clone(), statements: Vec::new() }
     }
 
-    /// Begins an interactive transaction at the owner of the shard, which waits for those that are open
-    /// and for writes that came before. See the module's documentation for how long it may take.
+    /// Begins an interactive transaction on the shard's owner, after earlier transactions and
+    /// writes have finished. See the [module documentation](self) for its time limits.
     ///
     /// # Errors
-    /// [`enum@Error`]: none is begun.
+    /// See [`enum@Error`]. No transaction was started.
     pub async fn begin(&self) -> Result<Transaction, Error> {
         Transaction::begin(self.clone()).await
     }
 
-    /// The cluster as it is known at the moment, the copies that are not whole, the server in use, and
-    /// what is wrong with others.
+    /// Returns the current view of the cluster: layout, incomplete copies, current server and
+    /// connection errors.
     #[must_use]
     pub fn view(&self) -> View {
         self.view.borrow().clone()
     }
 
-    /// The same, as it changes: every layout that a server tells, and how far copies are, unless whoever
-    /// watches is slower.
+    /// Subscribes to changes of [`Client::view`]. A slow subscriber skips intermediate values.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<View> {
         self.view.clone()
     }
 
-    /// The cluster as it is known at the moment.
+    /// Returns the latest known cluster layout.
     #[must_use]
     pub fn layout(&self) -> Arc<Layout> {
         Arc::clone(&self.view.borrow().layout)
@@ -614,7 +628,8 @@ impl Client {
         }
     }
 
-    /// Asks, and does not wait. If too much waits already it is not asked for.
+    /// Sends a request without waiting for the response. The request is dropped if the queue is
+    /// full.
     fn post(&self, statements: Vec<Statement>, kind: Kind) {
         let request = Box::new(self.request(statements, kind));
         let _ = self.asks.try_send(Ask::Post(request));
@@ -642,7 +657,7 @@ impl Client {
     }
 }
 
-/// Statements that are done together or not at all; see [`Client::batch`].
+/// A list of statements that are applied atomically. Created by [`Client::batch`].
 #[derive(Clone, Debug)]
 pub struct Batch {
     client: Client,
@@ -650,25 +665,25 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// One more statement.
+    /// Appends a statement.
     #[must_use]
     pub fn add(mut self, sql: &str, params: impl Params) -> Self {
         self.statements.push(params.statement(sql));
         self
     }
 
-    /// Runs them, once; the result of each.
+    /// Applies the batch exactly once and returns the result of each statement.
     ///
     /// # Errors
-    /// [`enum@Error`]: none of them is done.
+    /// See [`enum@Error`]. The batch is never applied partially.
     pub async fn run(self) -> Result<Vec<Rows>, Error> {
         Ok(self.run_at().await?.1)
     }
 
-    /// Runs them, once; where the shard's log stands then, and the result of each.
+    /// Like [`Batch::run`], but also returns the position of the shard's log after the batch.
     ///
     /// # Errors
-    /// [`enum@Error`]: none of them is done.
+    /// See [`enum@Error`]. The batch is never applied partially.
     pub async fn run_at(self) -> Result<(Position, Vec<Rows>), Error> {
         let done = self.client.ask(self.statements, Kind::Write).await?;
         Ok((done.at, done.rows.into_iter().map(Rows::of).collect()))
@@ -683,9 +698,9 @@ fn length_of(transaction: &quorate_core::engine::Transaction) -> usize {
     postcard::experimental::serialized_size(transaction).unwrap_or(usize::MAX)
 }
 
-/// The addresses of the servers, each with the name that it was given by.
+/// Resolves the host names. Maps each address to the name that it was resolved from.
 async fn resolve(servers: &[(String, u16)]) -> Result<BTreeMap<SocketAddr, String>, ConnectError> {
-    // All at once: a name server that is gone costs seconds.
+    // Resolve concurrently, because each lookup takes seconds if a name server is down.
     let mut lookups = JoinSet::new();
     for (host, port) in servers.iter().cloned() {
         lookups.spawn(async move {
@@ -694,7 +709,7 @@ async fn resolve(servers: &[(String, u16)]) -> Result<BTreeMap<SocketAddr, Strin
             Ok::<Vec<(SocketAddr, String)>, std::io::Error>(named.collect())
         });
     }
-    let (mut found, mut problem) = (BTreeMap::new(), "no server is named".to_owned());
+    let (mut found, mut problem) = (BTreeMap::new(), "no servers are configured".to_owned());
     while let Some(looked_up) = lookups.join_next().await {
         match looked_up.map_err(std::io::Error::other).flatten() {
             Ok(addresses) => found.extend(addresses),

@@ -1,10 +1,10 @@
-//! Parameters of statements, from values of Rust.
+//! Conversion of Rust values to statement parameters.
 
 use quorate_core::engine::{Statement, Value};
 
-/// What can be a parameter of a statement.
+/// A value that can be bound to a statement parameter.
 pub trait ToValue: Sync {
-    /// As SQLite keeps it.
+    /// Converts `self` to a SQLite value.
     fn to_value(&self) -> Value;
 }
 
@@ -74,10 +74,10 @@ impl<T: ToValue + ?Sized> ToValue for &T {
     }
 }
 
-/// The parameters of a statement: `()` for none, a tuple or an array for `?`, a slice of pairs for
-/// `:name`.
+/// The parameters of a statement: `()` for none, a tuple or an array for positional parameters
+/// (`?`), or a slice of pairs for named parameters (`:name`).
 pub trait Params {
-    /// A statement with them.
+    /// Builds a statement from `sql` and these parameters.
     fn statement(self, sql: &str) -> Statement;
 }
 
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parameters_become_values_in_their_order() {
+    fn parameters_are_converted_in_order() {
         let statement = (1, "two", None::<i64>, 4.5, vec![5_u8]).statement("?");
         let expected = [
             Value::Integer(1),
@@ -145,9 +145,9 @@ mod tests {
         assert!(().statement("SELECT 1").args.is_empty());
     }
 
-    /// As in a handler of a web server: what is awaited holds the parameters.
+    /// A web handler holds the parameters across an await point, so they must be `Send`.
     #[test]
-    fn a_call_with_named_parameters_may_change_its_thread() {
+    fn future_holding_named_parameters_is_send() {
         let is_send = |_: &dyn Send| {};
         is_send(&async {
             let id = 7;

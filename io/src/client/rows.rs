@@ -1,39 +1,39 @@
-//! Results of statements, as values of Rust.
+//! Query results and their conversion to Rust values.
 
 use std::sync::Arc;
 
 use quorate_core::engine::{Column, Rows as Raw, Value};
 use thiserror::Error;
 
-/// A column has not what was asked for.
+/// An error while reading a column of a row.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ColumnError {
-    /// There is no such column.
-    #[error("the result has no column '{column}'; it has {known}")]
+    /// The column does not exist.
+    #[error("no column '{column}' in the result; available columns: {known}")]
     Missing {
-        /// By its name, or its number from 0.
+        /// The requested name or zero-based index.
         column: String,
-        /// Those that there are.
+        /// The names of the result's columns, separated by commas.
         known: String,
     },
-    /// It holds something else.
-    #[error("the column '{column}' holds {found}, and {wanted} was asked for")]
+    /// The value cannot be converted to the requested type.
+    #[error("type mismatch in column '{column}': expected {wanted}, found {found}")]
     Type {
-        /// Its name.
+        /// The column name.
         column: String,
-        /// What it holds.
+        /// The SQLite type of the value.
         found: &'static str,
-        /// What was asked for.
+        /// The requested type.
         wanted: &'static str,
     },
 }
 
-/// What a column can be read as.
+/// A type that a column value can be converted to.
 pub trait FromValue: Sized {
-    /// For messages.
+    /// A description of the accepted values, for error messages.
     const WANTED: &'static str;
 
-    /// `None`: it is something else.
+    /// Converts `value`, or returns `None` if it has the wrong type or is out of range.
     fn from_value(value: &Value) -> Option<Self>;
 }
 
@@ -55,7 +55,7 @@ macro_rules! integers {
 integers!(i8, i16, i32, i64, u8, u16, u32, u64, usize);
 
 impl FromValue for bool {
-    const WANTED: &'static str = "an INTEGER as true or false";
+    const WANTED: &'static str = "an INTEGER (as a boolean)";
 
     fn from_value(value: &Value) -> Option<Self> {
         i64::from_value(value).map(|integer| integer != 0)
@@ -68,7 +68,7 @@ impl FromValue for f64 {
     fn from_value(value: &Value) -> Option<Self> {
         match value {
             Value::Real(real) => Some(*real),
-            // Up to there each integer is a real of its own.
+            // Integers up to 2^53 convert to `f64` exactly.
             Value::Integer(integer) if integer.unsigned_abs() <= 1 << 53 => Some(*integer as Self),
             _ => None,
         }
@@ -116,12 +116,12 @@ impl<T: FromValue> FromValue for Option<T> {
     }
 }
 
-/// Names a column: by its number from 0, or its name.
+/// Identifies a column by zero-based index or by name.
 pub trait ColumnIndex {
-    /// Which one.
+    /// Returns the index of the column in `columns`, if it exists.
     fn find(&self, columns: &[Column]) -> Option<usize>;
 
-    /// For messages.
+    /// Describes the column for error messages.
     fn shown(&self) -> String;
 }
 
@@ -164,12 +164,12 @@ impl Rows {
         Self { columns, rows, affected, last_insert_rowid }
     }
 
-    /// All as tuples.
+    /// Converts every row to `T`.
     pub(super) fn fetch<T: FromRow>(&self) -> Result<Vec<T>, super::Error> {
         Ok(self.iter().map(T::from_row).collect::<Result<_, _>>()?)
     }
 
-    /// The one row, if there is one.
+    /// Converts the only row, if there is one. Fails if there are several.
     pub(super) fn fetch_optional<T: FromRow>(&self) -> Result<Option<T>, super::Error> {
         match self.len() {
             0 | 1 => Ok(self.first().map(T::from_row).transpose()?),
@@ -177,46 +177,47 @@ impl Rows {
         }
     }
 
-    /// The one row that there is.
+    /// Converts the only row. Fails unless there is exactly one.
     pub(super) fn fetch_one<T: FromRow>(&self) -> Result<T, super::Error> {
         self.fetch_optional()?.ok_or(super::Error::NotOneRow(0))
     }
 
-    /// The names of the columns.
+    /// Returns the column names.
     pub fn columns(&self) -> impl Iterator<Item = &str> {
         self.columns.iter().map(|column| column.name.as_str())
     }
 
-    /// How many rows there are.
+    /// Returns the number of rows.
     #[must_use]
     pub fn len(&self) -> usize {
         self.rows.len()
     }
 
-    /// Whether there is no row.
+    /// Returns whether there are no rows.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
-    /// The rows.
+    /// Iterates over the rows.
     pub fn iter(&self) -> std::slice::Iter<'_, Row> {
         self.rows.iter()
     }
 
-    /// The first row.
+    /// Returns the first row, if any.
     #[must_use]
     pub fn first(&self) -> Option<&Row> {
         self.rows.first()
     }
 
-    /// Rows that the statement itself inserted, updated or deleted; not its triggers.
+    /// The number of rows that the statement inserted, updated or deleted, excluding changes by
+    /// triggers.
     #[must_use]
     pub fn affected(&self) -> u64 {
         self.affected
     }
 
-    /// The rowid of the last row that it inserted.
+    /// The rowid of the last row that the statement inserted.
     #[must_use]
     pub fn last_insert_rowid(&self) -> Option<i64> {
         self.last_insert_rowid
@@ -241,7 +242,7 @@ impl<'a> IntoIterator for &'a Rows {
     }
 }
 
-/// A row.
+/// One row of a result.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Row {
     columns: Arc<[Column]>,
@@ -249,10 +250,10 @@ pub struct Row {
 }
 
 impl Row {
-    /// A column, by its number from 0 or its name.
+    /// Reads a column by zero-based index or by name.
     ///
     /// # Errors
-    /// [`ColumnError`]: there is none of that name, or it holds something else.
+    /// [`ColumnError`] if the column does not exist or its value cannot be converted to `T`.
     pub fn get<T: FromValue>(&self, column: impl ColumnIndex) -> Result<T, ColumnError> {
         let missing = || ColumnError::Missing {
             column: column.shown(),
@@ -273,19 +274,20 @@ impl Row {
         })
     }
 
-    /// All values, in the order of the columns.
+    /// Returns all values in column order.
     #[must_use]
     pub fn values(&self) -> &[Value] {
         &self.values
     }
 }
 
-/// What a row can be read as: a tuple of what its columns hold, from the first on.
+/// A type that a row can be converted to. Implemented for tuples, which take the leading columns in
+/// order.
 pub trait FromRow: Sized {
-    /// Reads it.
+    /// Converts `row`.
     ///
     /// # Errors
-    /// [`ColumnError`]: there are too few columns, or one holds something else.
+    /// [`ColumnError`] if there are too few columns or a value cannot be converted.
     fn from_row(row: &Row) -> Result<Self, ColumnError>;
 }
 
@@ -320,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_are_read_by_number_and_name_as_what_they_hold() {
+    fn columns_are_read_by_index_and_by_name() {
         let row = row();
         assert_eq!(row.get::<i64>("id"), Ok(300));
         assert_eq!(row.get::<f64>(0), Ok(300.0));
@@ -330,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_column_does_not_hold_is_named() {
+    fn column_errors_name_the_column_and_type() {
         let row = row();
         let error = row.get::<u8>("id").unwrap_err().to_string();
         assert!(error.contains("'id'") && error.contains("u8"), "{error}");

@@ -1,4 +1,4 @@
-//! TLS to a node: whom to trust.
+//! TLS configuration for connections from the client to a node.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -30,24 +30,25 @@ fn builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, ConnectError>
         .map_err(|error| wrong(error.to_string()))
 }
 
-/// What makes TLS of a connection: trusts the authorities of the file, or the system's.
+/// Builds a connector that trusts the CA certificates in the given PEM file, or the system trust
+/// store.
 pub(super) fn connector(authorities: Option<&Path>) -> Result<TlsConnector, ConnectError> {
     let builder = builder()?;
     let config = match authorities {
         None => builder
             .with_platform_verifier()
-            .map_err(|error| wrong(format!("the system's authorities cannot be used: {error}")))?
+            .map_err(|error| wrong(format!("cannot use the system trust store: {error}")))?
             .with_no_client_auth(),
         Some(file) => {
             let shown = file.display();
-            let unread = |error| wrong(format!("{shown} cannot be read as PEM: {error}"));
+            let unread = |error| wrong(format!("cannot read {shown} as PEM: {error}"));
             let mut roots = RootCertStore::empty();
             for certificate in CertificateDer::pem_file_iter(file).map_err(unread)? {
                 let added = roots.add(certificate.map_err(unread)?);
-                added.map_err(|error| wrong(format!("{shown}: {error}")))?;
+                added.map_err(|error| wrong(format!("invalid certificate in {shown}: {error}")))?;
             }
             if roots.is_empty() {
-                return Err(wrong(format!("{shown} holds no certificate")));
+                return Err(wrong(format!("{shown} contains no certificates")));
             }
             builder.with_root_certificates(roots).with_no_client_auth()
         }
@@ -55,7 +56,8 @@ pub(super) fn connector(authorities: Option<&Path>) -> Result<TlsConnector, Conn
     Ok(TlsConnector::from(Arc::new(config)))
 }
 
-/// What makes TLS of a connection to a server that is known to be the right one.
+/// Builds a connector that skips certificate verification, for a local server whose identity is
+/// already known.
 pub(super) fn unverified() -> Result<TlsConnector, ConnectError> {
     let known = Known(ring::default_provider().signature_verification_algorithms);
     let config = builder()?
@@ -65,7 +67,7 @@ pub(super) fn unverified() -> Result<TlsConnector, ConnectError> {
     Ok(TlsConnector::from(Arc::new(config)))
 }
 
-/// Takes any certificate of whoever holds its key.
+/// Accepts any certificate, but still verifies that the server holds its private key.
 #[derive(Debug)]
 struct Known(WebPkiSupportedAlgorithms);
 

@@ -6,7 +6,8 @@ use quorate_core::shard::{ShardError, TransactionId};
 
 use super::{Client, Error, Executed, FromRow, Params, Rows, first};
 
-/// A transaction that is open at the owner of the shard; see [`Client::begin`]. Dropped, it is undone.
+/// An interactive transaction that is open on the shard's owner. Created by [`Client::begin`].
+/// Dropping it rolls it back.
 #[derive(Debug)]
 pub struct Transaction {
     client: Client,
@@ -17,7 +18,7 @@ pub struct Transaction {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
     Open,
-    /// A call is under way; or it was given up, and what became of it nobody knows.
+    /// A call is in flight, or it failed or was canceled with an unknown outcome.
     Asked,
     Over,
 }
@@ -25,20 +26,23 @@ enum State {
 impl Transaction {
     pub(super) async fn begin(client: Client) -> Result<Self, Error> {
         let done = client.ask(Vec::new(), Kind::Begin).await?;
-        let unknown = "the server that was asked does not say which".to_owned();
+        let unknown = "the server's response contains no transaction id".to_owned();
         let id = done.transaction.ok_or(Error::OutcomeUnknown { last: unknown })?;
         Ok(Self { client, id, state: State::Open })
     }
 
-    /// Reads, and sees what the transaction has done so far.
+    /// Runs a statement in the transaction. It sees the transaction's earlier changes.
     ///
     /// # Errors
-    /// [`enum@Error`]. After [`Error::Sql`] the transaction is open still, and so it is after
-    /// [`Error::TimedOut`]; after [`ShardError::TransactionLost`] nothing of it is left.
+    /// See [`enum@Error`]. The transaction remains open after [`Error::Sql`] and
+    /// [`Error::TimedOut`]. After [`ShardError::TransactionLost`] it has been rolled back.
     pub async fn query(&mut self, sql: &str, params: impl Params) -> Result<Rows, Error> {
         let statement = params.statement(sql);
         if self.state != State::Open {
-            return Err(lost("a call in it was given up before its answer was there"));
+            return Err(lost(
+                "an earlier call in the transaction failed or was canceled before its response \
+                 arrived",
+            ));
         }
         self.state = State::Asked;
         let answer = self.client.ask(vec![statement], Kind::Step(self.id)).await;
@@ -52,7 +56,8 @@ impl Transaction {
         answer.map(|done| first(done.rows))
     }
 
-    /// Writes, or may. How many rows it changed, and what it returned, are in the result.
+    /// Runs a statement that may write. The result contains the returned rows and the number of
+    /// rows changed.
     ///
     /// # Errors
     /// As [`Transaction::query`].
@@ -60,10 +65,10 @@ impl Transaction {
         self.query(sql, params).await
     }
 
-    /// Reads rows as tuples.
+    /// Runs a statement and converts each row to `T`, usually a tuple.
     ///
     /// # Errors
-    /// As [`Transaction::query`]; [`Error::Column`] if a row does not fit.
+    /// As [`Transaction::query`], and [`Error::Column`] if a row cannot be converted.
     pub async fn fetch<T: FromRow>(
         &mut self,
         sql: &str,
@@ -72,10 +77,10 @@ impl Transaction {
         self.query(sql, params).await?.fetch()
     }
 
-    /// Reads the one row that there is.
+    /// Runs a statement that must return exactly one row.
     ///
     /// # Errors
-    /// As [`Transaction::query`]; [`Error::NotOneRow`] if there is none, or more than one.
+    /// As [`Transaction::fetch`], and [`Error::NotOneRow`] if there is no row or more than one.
     pub async fn fetch_one<T: FromRow>(
         &mut self,
         sql: &str,
@@ -84,10 +89,10 @@ impl Transaction {
         self.query(sql, params).await?.fetch_one()
     }
 
-    /// Reads the one row that there is, if there is one.
+    /// Runs a statement that must return at most one row.
     ///
     /// # Errors
-    /// As [`Transaction::query`]; [`Error::NotOneRow`] if there is more than one.
+    /// As [`Transaction::fetch`], and [`Error::NotOneRow`] if there is more than one row.
     pub async fn fetch_optional<T: FromRow>(
         &mut self,
         sql: &str,
@@ -96,15 +101,18 @@ impl Transaction {
         self.query(sql, params).await?.fetch_optional()
     }
 
-    /// Has it done, once.
+    /// Commits the transaction exactly once.
     ///
     /// # Errors
-    /// [`enum@Error`]. Whatever it is, the transaction is not open any more; only after
-    /// [`Error::OutcomeUnknown`], [`ShardError::CommittedBelowQuorum`] and
-    /// [`ShardError::AlreadyDone`] something of it may be, or is, left.
+    /// See [`enum@Error`]. The transaction is closed after any error. It may have committed after
+    /// [`Error::OutcomeUnknown`], and it has committed after [`ShardError::CommittedBelowQuorum`]
+    /// or [`ShardError::AlreadyDone`]. After any other error it was rolled back.
     pub async fn commit(mut self) -> Result<Executed, Error> {
         if self.state != State::Open {
-            return Err(lost("a call in it failed, or was given up before its answer was there"));
+            return Err(lost(
+                "an earlier call in the transaction failed or was canceled before its response \
+                 arrived",
+            ));
         }
         self.state = State::Asked;
         let Done { at, rows, .. } = self.client.ask(Vec::new(), Kind::Finish(self.id)).await?;
@@ -112,10 +120,11 @@ impl Transaction {
         Ok(Executed { lsn: at.index.0, rows: first(rows) })
     }
 
-    /// Undoes it.
+    /// Rolls back the transaction.
     ///
     /// # Errors
-    /// [`enum@Error`]: no server could be told in time. The owner ends it by itself soon.
+    /// [`enum@Error`] if no server was reached in time. The owner then aborts the transaction after
+    /// its own timeout.
     pub async fn rollback(mut self) -> Result<(), Error> {
         if self.state == State::Over {
             return Ok(());

@@ -1,9 +1,10 @@
-//! What travels between a client and a node: frames with their length in front, four bytes, the highest
-//! first; in each one message of `quorate_core::client`, as postcard. The first from the client is a
-//! [`Hello`].
+//! Framing of the native client protocol.
 //!
-//! No length from outside is trusted: what is longer than it may be is refused before anything is
-//! allocated for it, and what does not decode to its last byte is refused whole.
+//! Each frame is a 4-byte big-endian length followed by one postcard-encoded message of
+//! `quorate_core::client`. The client's first message is a [`Hello`].
+//!
+//! Lengths are untrusted: an oversized frame is rejected before memory is allocated for it, and so
+//! is a frame with trailing bytes after its message.
 
 use std::io;
 use std::marker::PhantomData;
@@ -16,18 +17,19 @@ use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec, LengthDelimitedCodecError};
 
-/// The port of a node for clients, if it is free.
+/// The default port for native clients. A node uses it if it is free.
 pub const PORT: u16 = 2424;
-/// The first bytes of a [`Hello`]: this protocol, and its version.
+/// The first bytes of a [`Hello`], which identify the protocol and its version.
 pub const MAGIC: [u8; 5] = *b"QRTC\x01";
-/// The longest [`Hello`], in bytes.
+/// Maximum size of a [`Hello`] in bytes.
 pub const HELLO_BYTES_MAX: usize = 4096;
-/// The longest request, in bytes.
+/// Maximum size of a request in bytes.
 pub const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024 + 64 * 1024;
-/// The longest message of a node, in bytes: a result has 4 MiB at most, and a layout many servers.
+/// Maximum size of a message from a node in bytes. Large enough for a 4 MiB result or a layout with
+/// many servers.
 pub const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// The first that a client sends.
+/// The first message that a client sends.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Hello {
     /// [`MAGIC`].
@@ -36,27 +38,28 @@ pub struct Hello {
     pub token: Option<String>,
 }
 
-/// How a TLS server begins to say that what came was no TLS: an alert of any version 3 (RFC 8446, 5.1).
+/// The first bytes of a TLS alert record (RFC 8446, section 5.1), which a TLS server sends in
+/// response to plaintext.
 const TLS_ALERT: [u8; 2] = [0x15, 0x03];
 
-/// Why a connection cannot go on.
+/// A fatal error on a client connection.
 #[derive(Debug, Error)]
 pub enum WireError {
-    /// The other end closed it, or the network failed.
+    /// The connection was closed mid-frame, or the network failed.
     #[error("{0}")]
     Io(io::Error),
-    /// A message is longer than it may be: usually the other end speaks something else.
-    #[error("the other end does not speak Quorate's protocol for clients")]
+    /// A frame exceeds the size limit, usually because the peer uses a different protocol.
+    #[error("frame too large: the peer is probably not using the Quorate client protocol")]
     TooLong,
-    /// TLS is asked for.
-    #[error("the other end speaks TLS, and the client does not: say so, in a URL with `tls=on`")]
+    /// The server requires TLS, but the client sent plaintext.
+    #[error("the server requires TLS; add `tls=on` to the connection URL")]
     Tls,
-    /// A message cannot be read.
-    #[error("a message cannot be read: the other end speaks something else, or a later version")]
+    /// A message could not be decoded.
+    #[error("cannot decode message: the peer uses a different protocol or a newer version")]
     Unreadable,
 }
 
-/// Messages that come from the other end.
+/// Reads framed messages of type `T` from a stream.
 #[derive(Debug)]
 pub struct Incoming<R, T> {
     frames: FramedRead<R, LengthDelimitedCodec>,
@@ -64,17 +67,17 @@ pub struct Incoming<R, T> {
 }
 
 impl<R: AsyncRead + Unpin, T: DeserializeOwned> Incoming<R, T> {
-    /// Reads messages no longer than `bytes_max`.
+    /// Creates a reader that accepts messages of up to `bytes_max` bytes.
     #[must_use]
     pub fn new(reader: R, bytes_max: usize) -> Self {
         let codec = LengthDelimitedCodec::builder().max_frame_length(bytes_max).new_codec();
         Self { frames: FramedRead::new(reader, codec), _of: PhantomData }
     }
 
-    /// The next message; `None`: the other end has closed. A wait that is given up loses nothing.
+    /// Reads the next message, or returns `None` at the end of the stream. Cancel safe.
     ///
     /// # Errors
-    /// [`WireError`]; nothing more comes then.
+    /// [`WireError`]. The connection is unusable afterwards.
     pub async fn next(&mut self) -> Option<Result<T, WireError>> {
         let frame = match self.frames.next().await? {
             Ok(frame) => frame,
@@ -94,33 +97,35 @@ impl<R: AsyncRead + Unpin, T: DeserializeOwned> Incoming<R, T> {
         })
     }
 
-    /// How many bytes of the next message have come.
+    /// Returns how many bytes of the next message are buffered.
     #[must_use]
     pub fn part(&self) -> usize {
         self.frames.read_buffer().len()
     }
 
-    /// Goes on with messages of another kind.
+    /// Switches to another message type and size limit, keeping the buffered bytes.
     #[must_use]
     pub fn then<U>(mut self, bytes_max: usize) -> Incoming<R, U> {
         self.frames.decoder_mut().set_max_frame_length(bytes_max);
         Incoming { frames: self.frames, _of: PhantomData }
     }
 
-    /// What was read and not understood, and where the rest comes from.
+    /// Returns the buffered bytes that were not decoded, and the underlying stream.
     pub fn into_parts(self) -> (BytesMut, R) {
         let parts = self.frames.into_parts();
         (parts.read_buf, parts.io)
     }
 }
 
-/// Hands the other end what it takes of `out` at once, and then what is `kept` on the way: where the socket
-/// is full, TLS says to have written up to 64 KiB that it has not, and goes on only when it is asked to. To be
-/// called as long as there is any of either. How many bytes of `out` went; a wait that is given up loses
-/// nothing.
+/// Writes as much of `out` as the stream accepts, or flushes the stream if `out` is empty. Returns
+/// the number of bytes taken from `out`. Cancel safe.
+///
+/// Call this for as long as `out` is not empty or `kept` is true. The flush is required because,
+/// when the socket is full, the TLS layer buffers up to 64 KiB that it reports as written and sends
+/// only when polled again.
 ///
 /// # Errors
-/// The connection has failed.
+/// The connection failed.
 pub async fn write(
     writer: &mut (impl AsyncWrite + Unpin),
     out: &mut BytesMut,
@@ -136,10 +141,10 @@ pub async fn write(
     Ok(written)
 }
 
-/// Appends a message as a frame.
+/// Encodes `message` and appends it to `out` as a frame.
 ///
 /// # Panics
-/// Never: messages always encode, and none is 4 GiB long.
+/// Does not panic in practice: messages always encode, and none reaches 4 GiB.
 pub fn frame<T: Serialize>(message: &T, out: &mut BytesMut) {
     let encoded = postcard::to_allocvec(message);
     let encoded = encoded.unwrap_or_else(|error| unreachable!("messages always encode: {error}"));
@@ -160,7 +165,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn messages_come_as_they_were_sent_however_the_bytes_come() {
+    async fn messages_survive_arbitrary_fragmentation() {
         let mut bytes = BytesMut::new();
         for number in 0..3 {
             frame(&ToServer::Ping(number), &mut bytes);
@@ -177,18 +182,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_message_is_refused_by_name() {
+    async fn invalid_input_yields_the_matching_error() {
         let http = b"HTTP/1.1 400 Bad Request\r\n\r\n";
         let error = incoming::<ToClient>(http).next().await.unwrap().unwrap_err();
         assert!(matches!(error, WireError::TooLong), "{error}");
         let error = incoming::<ToClient>(&[0, 0, 0, 2, 99, 99]).next().await.unwrap().unwrap_err();
         assert!(matches!(error, WireError::Unreadable), "{error}");
-        // A message with something behind it.
+        // A message followed by trailing bytes.
         let mut bytes = BytesMut::new();
         frame(&(ToServer::Ping(1), 7_u8), &mut bytes);
         let error = incoming::<ToServer>(&bytes).next().await.unwrap().unwrap_err();
         assert!(matches!(error, WireError::Unreadable), "{error}");
-        // One that breaks off.
+        // A truncated frame.
         let error = incoming::<ToServer>(&bytes[..5]).next().await.unwrap().unwrap_err();
         assert!(matches!(error, WireError::Io(_)), "{error}");
     }

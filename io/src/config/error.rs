@@ -1,42 +1,44 @@
-//! What can be wrong with a configuration file, and where: file, line, path, value, what is allowed.
+//! Configuration file errors and size limits. An error gives the file, line, path, offending value
+//! and expected form.
 
 use std::fmt;
 use std::io;
 
 use thiserror::Error;
 
-/// The bounds of a configuration file. A file that exceeds one is refused; none is ever expanded.
+/// Size limits for configuration files. A file that exceeds one is rejected.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds;
 
 impl Bounds {
-    /// The largest file, in bytes.
+    /// Maximum file size in bytes.
     pub const FILE_BYTES: usize = 1024 * 1024;
-    /// The deepest nesting of elements, or of JSON objects and lists.
+    /// Maximum nesting depth of XML elements, or of JSON objects and arrays.
     pub const DEPTH: usize = 32;
-    /// The most elements of an XML file.
+    /// Maximum number of elements in an XML file.
     pub const ELEMENTS: usize = 16_384;
-    /// The most attributes of one element.
+    /// Maximum number of attributes on one element.
     pub const ATTRIBUTES: usize = 64;
-    /// The longest name of an element or attribute, in bytes.
+    /// Maximum length of an element or attribute name in bytes.
     pub const NAME_BYTES: usize = 128;
-    /// The longest text of an element or attribute after `${var}` is replaced, in bytes.
+    /// Maximum length of an element's text or an attribute's value in bytes, after `${var}`
+    /// substitution.
     pub const TEXT_BYTES: usize = 64 * 1024;
-    /// The most addresses that a member list may stand for.
+    /// Maximum number of addresses that a member list may expand to.
     pub const CANDIDATES: usize = 4_096;
-    /// The most notes that are kept; the last one says how many were not.
+    /// Maximum number of notes kept per file. The last note reports how many were omitted.
     pub const NOTES: usize = 256;
 }
 
-/// Where something stands in a file.
+/// The location of a setting in a configuration file.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Place {
-    /// The file, as it was named when it was opened.
+    /// The file name as given when it was opened.
     pub file: String,
-    /// The line, counted from 1.
+    /// The 1-based line number.
     pub line: u32,
-    /// The path: `hazelcast/network/port`, `…/port/@port-count` for an attribute, and
-    /// `clusters.*.servers[0]` in JSON.
+    /// The path within the file: `hazelcast/network/port` for an element, `…/port/@port-count` for
+    /// an attribute, or `clusters.*.servers[0]` in JSON.
     pub path: String,
 }
 
@@ -46,8 +48,8 @@ impl fmt::Display for Place {
     }
 }
 
-/// `text` without control characters: a file cannot write to a terminal through its messages, nor
-/// begin a new line in a log.
+/// Escapes the control characters in `text`, so that a file's content cannot inject terminal
+/// sequences or forge log lines through an error message.
 pub(crate) fn printable(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for character in text.chars() {
@@ -60,115 +62,115 @@ pub(crate) fn printable(text: &str) -> String {
     out
 }
 
-/// Why a configuration file cannot be used. Nothing has been started or changed.
+/// An error in a configuration file. It is detected before anything is started or changed.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// It cannot be opened or read.
+    /// The file cannot be opened or read.
     #[error("{file}: cannot be read: {source}; check the path and its permissions")]
     Unreadable {
-        /// The file.
+        /// The file name.
         file: String,
-        /// What the system said.
+        /// The I/O error.
         source: io::Error,
     },
-    /// It exceeds [`Bounds::FILE_BYTES`].
-    #[error("{file}: is larger than {max} bytes, which no configuration file is; check the path")]
+    /// The file exceeds [`Bounds::FILE_BYTES`].
+    #[error("{file}: configuration file is larger than the limit of {max} bytes; check the path")]
     TooLarge {
-        /// The file.
+        /// The file name.
         file: String,
-        /// The bound.
+        /// The limit in bytes.
         max: usize,
     },
-    /// It is not text in UTF-8.
-    #[error("{file}:{line}: is not valid UTF-8; save the file in UTF-8")]
+    /// The file is not valid UTF-8.
+    #[error("{file}:{line}: invalid UTF-8; save the file in UTF-8")]
     NotUtf8 {
-        /// The file.
+        /// The file name.
         file: String,
-        /// The first line that is not.
+        /// The line of the first invalid byte.
         line: u32,
     },
-    /// It is not well-formed XML or JSON.
-    #[error("{file}:{line}: is not well-formed {format}: {reason}")]
+    /// The file is not well-formed XML or JSON.
+    #[error("{file}:{line}: {format} syntax error: {reason}")]
     Syntax {
-        /// The file.
+        /// The file name.
         file: String,
-        /// The line.
+        /// The line number.
         line: u32,
         /// `XML` or `JSON`.
         format: &'static str,
-        /// What is wrong.
+        /// The parser's description of the error.
         reason: String,
     },
-    /// A document type declaration or an entity, which could make the file read other files or
-    /// grow without bound.
+    /// The file contains a DOCTYPE or a custom entity. These are rejected because they can include
+    /// other files or expand without limit.
     #[error(
-        "{file}:{line}: {what} is not allowed in a configuration file; write the text itself, \
-         or use ${{variable}}"
+        "{file}:{line}: {what} is not allowed in a configuration file; use literal text or \
+         ${{variable}}"
     )]
     Entity {
-        /// The file.
+        /// The file name.
         file: String,
-        /// The line.
+        /// The line number.
         line: u32,
-        /// `a DOCTYPE` or `the entity &x;`.
+        /// The rejected construct, such as `a DOCTYPE` or `the entity &x;`.
         what: String,
     },
-    /// One of [`Bounds`] other than the size is exceeded.
-    #[error("{place}: more than {max} {what}; that is more than a configuration file needs")]
+    /// A limit in [`Bounds`] other than the file size is exceeded.
+    #[error("{place}: configuration limit exceeded: more than {max} {what}")]
     Bound {
-        /// Where it is exceeded.
+        /// Where the limit is exceeded.
         place: Place,
-        /// How many are allowed.
+        /// The limit.
         max: usize,
-        /// Of what.
+        /// The quantity that is limited, such as `elements`.
         what: &'static str,
     },
-    /// The outermost element is another, so this is another kind of file.
-    #[error("{place}: the outermost element is <{found}>, but it must be <hazelcast>")]
+    /// The root element is not `<hazelcast>`, so this is probably the wrong file.
+    #[error("{place}: expected root element <hazelcast>, found <{found}>")]
     Root {
-        /// Where.
+        /// The location of the root element.
         place: Place,
-        /// What stands there.
+        /// The name of the root element.
         found: String,
     },
-    /// An element or key that may occur once occurs again.
-    #[error("{place}: stands here again, after line {first}; keep one of the two")]
+    /// An element or key that must be unique occurs twice.
+    #[error("{place}: duplicate of the entry on line {first}; remove one of them")]
     Duplicate {
-        /// Where it occurs again.
+        /// The second occurrence.
         place: Place,
-        /// The line of the first.
+        /// The line of the first occurrence.
         first: u32,
     },
-    /// A value that is not allowed.
-    #[error("{place}: {value:?} is not allowed; allowed is {allowed}")]
+    /// A value is invalid.
+    #[error("{place}: invalid value {value:?}; expected {allowed}")]
     Value {
-        /// Where.
+        /// The location of the value.
         place: Place,
-        /// The value, shortened if it is long.
+        /// The value, truncated if it is long.
         value: String,
-        /// What is allowed.
+        /// A description of the valid values.
         allowed: String,
     },
-    /// Something that must be there is not.
-    #[error("{place}: has no {missing}; add it")]
+    /// A required element, attribute or key is missing.
+    #[error("{place}: missing required {missing}")]
     Missing {
-        /// Where it should be.
+        /// The element or object that lacks it.
         place: Place,
-        /// What.
+        /// The name of the missing item.
         missing: &'static str,
     },
-    /// More than one way of finding the others is enabled.
+    /// More than one discovery method is enabled.
     #[error(
-        "{place}: {first} and {second} are both enabled, but only one may be; \
-         set enabled=\"false\" on the other"
+        "{place}: {first} and {second} are both enabled, but only one discovery method is \
+         allowed; set enabled=\"false\" on the other"
     )]
     Joiners {
-        /// The second enabled one.
+        /// The location of the second enabled method.
         place: Place,
-        /// The element of the first, as in `<multicast>`.
+        /// The element of the first method, such as `<multicast>`.
         first: String,
-        /// The element of the second.
+        /// The element of the second method.
         second: String,
     },
     /// The settings of a discovery provider are invalid.
@@ -179,41 +181,41 @@ pub enum ConfigError {
         /// The invalid setting and how to correct it.
         reason: String,
     },
-    /// An enabled way of finding the others that Quorate does not have.
-    #[error("{place}: is enabled, but Quorate cannot find nodes this way yet; {instead}")]
+    /// An enabled discovery method is not supported.
+    #[error("{place}: unsupported discovery method; {instead}")]
     NotBuilt {
-        /// Where.
+        /// The location of the method's element.
         place: Place,
-        /// What to do.
+        /// The supported alternatives.
         instead: &'static str,
     },
-    /// The limit of missed heartbeats is not above the interval between them: it would remove the
-    /// healthy (hazelcast #6108).
+    /// The heartbeat timeout does not exceed the heartbeat interval, so healthy servers would be
+    /// removed (Hazelcast issue 6108).
     #[error(
-        "{place}: a server would count as unreachable after {limit_seconds} s, but it is heard \
-         only every {interval_seconds} s; set it to {least_seconds} or more, or lower \
+        "{place}: the heartbeat timeout ({limit_seconds} s) must be longer than the heartbeat \
+         interval ({interval_seconds} s); set it to {least_seconds} or more, or lower \
          hazelcast.heartbeat.interval.seconds"
     )]
     HeartbeatLimit {
-        /// Where the limit stands.
+        /// The location of the timeout.
         place: Place,
-        /// The limit, in seconds.
+        /// The timeout in seconds.
         limit_seconds: u64,
-        /// The interval, in seconds.
+        /// The interval in seconds.
         interval_seconds: u64,
-        /// The smallest limit that leaves room for lost heartbeats: three intervals.
+        /// The smallest timeout that tolerates lost heartbeats: three intervals.
         least_seconds: u64,
     },
 }
 
 impl ConfigError {
-    /// A value that is not allowed at `place`.
+    /// Creates the error for an invalid `value` at `place`.
     pub(crate) fn value(place: Place, value: &str, allowed: impl Into<String>) -> Self {
         Self::Value { place, value: shortened(value), allowed: allowed.into() }
     }
 }
 
-/// At most 80 characters of `value`: a message is read by a person.
+/// Truncates `value` to 80 characters to keep messages readable.
 fn shortened(value: &str) -> String {
     match value.char_indices().nth(80) {
         Some((end, _)) => format!("{}…", &value[..end]),

@@ -1,4 +1,5 @@
-//! Bytes to text with lines.
+//! Reads a configuration file with a size limit, checks its encoding, and maps byte offsets to
+//! lines.
 
 use std::fs::File;
 use std::io::Read;
@@ -6,7 +7,8 @@ use std::path::Path;
 
 use super::error::{Bounds, ConfigError};
 
-/// Reads a file of at most [`Bounds::FILE_BYTES`]; never more is held, whatever the file's size.
+/// Reads at most [`Bounds::FILE_BYTES`] plus one byte, which is enough to detect an oversized file
+/// without loading it.
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, ConfigError> {
     let file = path.display().to_string();
     let unreadable = |source| ConfigError::Unreadable { file: file.clone(), source };
@@ -20,7 +22,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, ConfigError> {
     Ok(bytes)
 }
 
-/// Checks size and encoding; a byte order mark is skipped.
+/// Checks the size and UTF-8 encoding, and strips a byte order mark.
 pub(crate) fn text<'a>(file: &str, bytes: &'a [u8]) -> Result<&'a str, ConfigError> {
     if bytes.len() > Bounds::FILE_BYTES {
         return Err(ConfigError::TooLarge { file: file.to_owned(), max: Bounds::FILE_BYTES });
@@ -32,10 +34,10 @@ pub(crate) fn text<'a>(file: &str, bytes: &'a [u8]) -> Result<&'a str, ConfigErr
     })
 }
 
-/// Finds the line of a byte.
+/// Maps byte offsets to line numbers.
 #[derive(Debug)]
 pub(crate) struct Lines {
-    /// Where each line but the first begins.
+    /// The offset at which each line after the first starts.
     starts: Vec<usize>,
 }
 
@@ -45,7 +47,7 @@ impl Lines {
         Self { starts: newlines.map(|(at, _)| at + 1).collect() }
     }
 
-    /// The line, from 1, of the byte at `offset`.
+    /// Returns the 1-based line of the byte at `offset`.
     pub(crate) fn of(&self, offset: usize) -> u32 {
         let before = self.starts.partition_point(|start| *start <= offset);
         u32::try_from(before).unwrap_or(u32::MAX).saturating_add(1)

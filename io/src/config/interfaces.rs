@@ -1,4 +1,4 @@
-//! Which of a host's addresses to use, and whose datagrams to heed.
+//! Address filters: which local addresses a node may use, and which multicast senders it trusts.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -12,14 +12,14 @@ use super::pattern::AddressPattern;
 pub struct Patterns(pub Vec<AddressPattern>);
 
 impl Patterns {
-    /// Whether one of them holds `address`.
+    /// Whether any pattern matches `address`.
     #[must_use]
     pub fn matches(&self, address: IpAddr) -> bool {
         self.0.iter().any(|pattern| pattern.matches(address))
     }
 
-    /// `<trusted-interfaces>`: whether a datagram from `address` is heeded. An empty list trusts
-    /// all. This is a filter against noise, not a proof: only the handshake proves who a peer is.
+    /// Whether `<trusted-interfaces>` accepts a datagram from `address`. An empty list accepts all.
+    /// This only filters noise; peers are authenticated by the handshake.
     #[must_use]
     pub fn allows(&self, address: IpAddr) -> bool {
         self.0.is_empty() || self.matches(address)
@@ -35,17 +35,17 @@ impl fmt::Display for Patterns {
 /// `<interfaces>`: which of this host's addresses a node may use.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Interfaces {
-    /// Whether the list holds; if not, every address may be used.
+    /// Whether the patterns are enforced. If not, every address may be used.
     pub enabled: bool,
-    /// The list.
+    /// The allowed addresses.
     pub patterns: Patterns,
 }
 
-/// None of this host's addresses is allowed by `<interfaces>`. The node cannot start.
+/// No local address matches `<interfaces>`, so the node cannot start.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error(
-    "none of this host's addresses ({local}) is listed in <interfaces> ({listed}); add one of \
-     them there, or set enabled=\"false\""
+    "no local address ({local}) matches <interfaces> ({listed}); add one of them to the list, or \
+     set enabled=\"false\""
 )]
 pub struct NoInterface {
     /// The host's addresses, joined by commas.
@@ -61,10 +61,10 @@ impl Interfaces {
         !self.enabled || self.patterns.matches(address)
     }
 
-    /// Those of this host's addresses that may be used, in the order given.
+    /// Returns the addresses in `local` that may be used, in their original order.
     ///
     /// # Errors
-    /// [`NoInterface`] if the list is enabled and allows none.
+    /// [`NoInterface`] if the list is enabled and matches none of them.
     pub fn select(&self, local: &[IpAddr]) -> Result<Vec<IpAddr>, NoInterface> {
         let allowed: Vec<IpAddr> = local.iter().copied().filter(|a| self.allow(*a)).collect();
         if allowed.is_empty() && self.enabled {

@@ -1,7 +1,7 @@
-//! JSON to a small tree of values that know their line.
+//! Parses JSON into a tree of values with line numbers.
 //!
-//! serde_json checks the syntax of the whole text first and says line and column. The tree is then
-//! made of its raw values: each is a piece of the text, so its position is known.
+//! `serde_json` first validates the whole text, which gives syntax errors a line and column. The
+//! tree is then built from raw values, which are slices of the text and so have a known offset.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 use super::error::{Bounds, ConfigError, Place};
 use super::file::Lines;
 
-/// A value and the line that it begins on.
+/// A JSON value and the line on which it starts.
 #[derive(Debug)]
 pub(crate) struct Json {
     pub(crate) line: u32,
@@ -27,11 +27,11 @@ pub(crate) enum Kind {
     Number(Number),
     Text(String),
     List(Vec<Json>),
-    /// In the order of the file, each name once.
+    /// The fields in file order. Names are unique.
     Object(Vec<(String, Json)>),
 }
 
-/// Reads the whole text.
+/// Parses a complete JSON document.
 pub(crate) fn read(file: &str, text: &str) -> Result<Json, ConfigError> {
     let reader = Reader { file, text, lines: Lines::new(text.as_bytes()) };
     serde_json::from_str::<IgnoredAny>(text).map_err(|error| reader.syntax(0, &error))?;
@@ -46,7 +46,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Where `piece`, which is a part of the text, begins.
+    /// Returns the offset of `piece`, which must be a slice of the text.
     fn offset(&self, piece: &str) -> usize {
         (piece.as_ptr() as usize).saturating_sub(self.text.as_ptr() as usize)
     }
@@ -59,7 +59,8 @@ impl Reader<'_> {
     fn syntax(&self, offset: usize, error: &serde_json::Error) -> ConfigError {
         let inner = u32::try_from(error.line().saturating_sub(1)).unwrap_or(u32::MAX);
         let said = error.to_string();
-        // The position is given as the file's own line, in front.
+        // Strip serde's position, which is relative to the piece. The error gives the line in the
+        // file.
         let reason = said.split(" at line ").next().unwrap_or(&said);
         ConfigError::Syntax {
             file: self.file.to_owned(),
@@ -119,12 +120,12 @@ impl Reader<'_> {
     }
 }
 
-/// `a.b`, or `b` at the top.
+/// Appends `name` to a dotted path.
 pub(crate) fn join(path: &str, name: &str) -> String {
     if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") }
 }
 
-/// An object's fields in order, names that stand twice included.
+/// The fields of an object in file order, including duplicates.
 struct Pairs<'a>(Vec<(String, &'a RawValue)>);
 
 impl<'de: 'a, 'a> Deserialize<'de> for Pairs<'a> {

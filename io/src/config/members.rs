@@ -1,4 +1,4 @@
-//! The TCP/IP member list: from what a person wrote to addresses to dial.
+//! The TCP/IP member list, and its expansion into addresses to dial.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,35 +14,35 @@ use super::interfaces::Interfaces;
 use super::pattern::AddressPattern;
 use super::ports::Port;
 
-/// How long one name may take to resolve: a resolver asks its second name server after five seconds, and for each
-/// domain of its search list anew.
+/// Timeout for resolving one name. The system resolver waits 5 s before it tries the next name
+/// server, and does so for each search domain.
 const LOOKUP_LIMIT: Duration = Duration::from_secs(30);
 
-/// One entry of the list.
+/// One entry of the member list.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Member {
-    /// One address or, by a wildcard or range in the last octet, several.
+    /// One IP address, or several if the last octet is a range or wildcard.
     Addresses {
-        /// Which.
+        /// The address or address range.
         pattern: AddressPattern,
-        /// The port; `None`: see [`Members`].
+        /// The port. See [`Members`] for the meaning of `None`.
         port: Option<u16>,
     },
-    /// A name, which may resolve to many addresses.
+    /// A host name, which may resolve to several addresses.
     Host {
-        /// The name.
+        /// The host name.
         name: String,
-        /// The port; `None`: see [`Members`].
+        /// The port. See [`Members`] for the meaning of `None`.
         port: Option<u16>,
     },
 }
 
-/// What an entry may look like, for messages.
+/// The syntax of an entry, for error messages.
 pub(crate) const MEMBER_SYNTAX: &str = "a host, host:port, or an IPv4 address with a range or * \
      in the last octet, such as 192.168.1.0-7:2434 or 192.168.1.* (ports 1 to 65535)";
 
 impl Member {
-    /// Reads one entry; `None` if `text` is none.
+    /// Parses one entry. Returns `None` if it is invalid.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (host, port) = split_port(text)?;
@@ -75,8 +75,8 @@ pub(crate) fn split_port(text: &str) -> Option<(&str, Option<u16>)> {
     }
 }
 
-/// Whether DNS or `/etc/hosts` could know such a name. Underscores are allowed, since container
-/// networks use them. A last label of digits alone is a mistyped address, not a name.
+/// Whether `text` is a valid host name. Underscores are allowed, because container networks use
+/// them. A numeric last label is rejected as a mistyped IP address.
 pub(crate) fn is_host_name(text: &str) -> bool {
     let name = text.strip_suffix('.').unwrap_or(text);
     let label = |label: &str| {
@@ -91,52 +91,51 @@ pub(crate) fn is_host_name(text: &str) -> bool {
         && !last.bytes().all(|b| b.is_ascii_digit() || b == b'-')
 }
 
-/// The list, with what is needed to turn it into addresses.
+/// The member list, with the settings needed to expand it into addresses.
 ///
-/// An entry without a port stands for several ports, because with auto-increment a node may have
-/// taken a later one: the first [`port_tries`](Self::port_tries) ports from the configured port on, by
-/// default three, as in Hazelcast (`hazelcast.tcp.join.port.try.count`), and never more than the
-/// port's own `port-count`. The fourth node of a host finds the others at the first three; those
-/// tell it of everyone else. Without auto-increment it is the configured port alone.
+/// With auto-increment a node may listen on a later port, so an entry without a port expands to the
+/// first [`port_tries`](Self::port_tries) ports starting at the configured one, but to no more than
+/// `port-count`. The default is three, as in Hazelcast (`hazelcast.tcp.join.port.try.count`). A
+/// fourth node on the same host reaches the first three and learns the rest from them. Without
+/// auto-increment only the configured port is used.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Members {
-    /// `member`, `members` and `interface`, merged, in the order of the file, none twice; the
-    /// required member, if any, is the first.
+    /// The entries in file order, without duplicates. The required member, if any, comes first.
     pub list: Vec<Member>,
     /// `required-member`.
     pub required: Option<Member>,
-    /// The ports of the nodes.
+    /// The port settings that the nodes are assumed to share.
     pub port: Port,
-    /// How many ports an entry without one stands for.
+    /// The number of ports to try for an entry without a port.
     pub port_tries: u16,
-    /// Names resolve only to addresses that these allow.
+    /// The filter applied to the addresses that host names resolve to.
     pub interfaces: Interfaces,
 }
 
-/// The list stands for more than [`Bounds::CANDIDATES`] addresses.
+/// The member list expands to more than [`Bounds::CANDIDATES`] socket addresses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error(
-    "the member list stands for {count} addresses with their ports, but at most {max} may be \
-     tried; narrow the ranges, or give each entry its port"
+    "the member list expands to {count} socket addresses, but the limit is {max}; narrow the \
+     ranges or give each entry an explicit port"
 )]
 pub struct TooManyCandidates {
-    /// For how many.
+    /// The number of socket addresses.
     pub count: u64,
-    /// How many are allowed.
+    /// The limit.
     pub max: usize,
 }
 
-/// What the list says before any name is resolved.
+/// An expanded member list whose host names are not resolved yet.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Candidates {
-    /// Addresses, in the order of the list, none twice.
+    /// The socket addresses in list order, without duplicates.
     pub addresses: Vec<SocketAddr>,
-    /// Names, each with the ports to try at every address that it resolves to.
+    /// The host names, each with the ports to try on every address that it resolves to.
     pub hosts: Vec<(String, Vec<u16>)>,
 }
 
 impl Members {
-    /// The ports that an entry stands for.
+    /// Returns the ports to try for an entry with the given port.
     fn ports(&self, port: Option<u16>) -> Vec<u16> {
         match port {
             Some(port) => vec![port],
@@ -144,10 +143,10 @@ impl Members {
         }
     }
 
-    /// The pure part: ranges and wildcards become addresses, names stay names.
+    /// Expands ranges and wildcards into addresses. Does not resolve host names.
     ///
     /// # Errors
-    /// [`TooManyCandidates`], before anything is expanded.
+    /// [`TooManyCandidates`], which is detected before anything is expanded.
     pub fn expand(&self) -> Result<Candidates, TooManyCandidates> {
         let count = self.list.iter().fold(0_u64, |sum, member| {
             let (addresses, port) = match member {
@@ -180,19 +179,19 @@ impl Members {
     }
 }
 
-/// Asks the system's resolver, for at most [`LOOKUP_LIMIT`].
+/// Resolves `name` with the system resolver, waiting at most [`LOOKUP_LIMIT`].
 pub(crate) async fn lookup(name: &str) -> io::Result<Vec<IpAddr>> {
     match timeout(LOOKUP_LIMIT, tokio::net::lookup_host((name, 0))).await {
         Ok(answer) => Ok(answer?.map(|address| address.ip()).collect()),
-        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the name server did not answer")),
+        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "DNS lookup timed out")),
     }
 }
 
 impl Members {
-    /// How many ports an entry without one stands for, unless the file says otherwise.
+    /// The default of [`Members::port_tries`].
     pub const PORT_TRIES: u16 = 3;
 
-    /// The list of a file, its required member first; `None` unless `<tcp-ip>` is enabled.
+    /// Returns the member list of a file, or `None` if `<tcp-ip>` is disabled.
     #[must_use]
     pub fn of(hazelcast: &Hazelcast) -> Option<Self> {
         let network = &hazelcast.network;

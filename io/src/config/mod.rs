@@ -1,15 +1,15 @@
-//! The two configuration files of an OrientDB installation, read as they are.
+//! Reads the two configuration files of an OrientDB installation without requiring changes to them.
 //!
 //! ```text
-//! hazelcast.xml ──Hazelcast::load──┐
-//!                                  ├── Settings::new ──> what a node is started with
-//! database JSON ─DatabaseConfig::load
+//! hazelcast.xml ──Hazelcast::load───────┐
+//!                                       ├── Settings::new ──> node settings
+//! database JSON ──DatabaseConfig::load──┘
 //! ```
 //!
-//! Everything is read and checked before anything is started. An error names the file, the line,
-//! the path in it, the value and what is allowed; what is ignored or means something else here
-//! than its writer may think becomes a [`Note`]. Both readers are bounded (see [`Bounds`]), read
-//! no other file, and never panic. Passwords are [`Secret`]s, which do not print.
+//! Both files are fully validated before the node starts. An error gives the file, line, path,
+//! value and expected form. A setting that is ignored or behaves differently from OrientDB produces
+//! a [`Note`]. The parsers enforce size limits ([`Bounds`]), never read other files and never
+//! panic. Passwords are stored as [`Secret`]s, which cannot be printed.
 //!
 //! ```
 //! use quorate_io::config::{Hazelcast, Settings, Variables};

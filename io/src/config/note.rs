@@ -1,26 +1,26 @@
-//! What was read and not used, or used otherwise than a reader of the file would expect.
+//! Non-fatal diagnostics about settings that are ignored or may not behave as expected.
 
 use std::fmt;
 
 use super::error::{Bounds, Place, printable};
 
-/// How much a [`Note`] matters.
+/// The severity of a [`Note`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Level {
-    /// Something is ignored that has no meaning here.
+    /// A setting is ignored or adapted, and no action is needed.
     Info,
-    /// Something is not as the writer of the file may think.
+    /// A setting probably does not do what its author intended.
     Warning,
 }
 
-/// One remark on a configuration file, to be logged at the start. Never holds a secret.
+/// A diagnostic about a configuration file, logged at startup. Never contains a secret.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Note {
-    /// How much it matters.
+    /// The severity.
     pub level: Level,
-    /// Where.
+    /// The location of the setting.
     pub place: Place,
-    /// What.
+    /// The message text.
     pub message: String,
 }
 
@@ -30,7 +30,7 @@ impl fmt::Display for Note {
     }
 }
 
-/// Collects notes, at most [`Bounds::NOTES`] of them.
+/// Collects up to [`Bounds::NOTES`] notes.
 #[derive(Debug, Default)]
 pub(crate) struct Notes {
     kept: Vec<Note>,
@@ -54,11 +54,11 @@ impl Notes {
         }
     }
 
-    /// All of them; the last says how many were left out.
+    /// Returns the notes. If the limit was exceeded, the last one reports how many were omitted.
     pub(crate) fn finish(mut self) -> Vec<Note> {
         if let (Some(last), 1..) = (self.kept.last_mut(), self.left_out) {
             last.level = Level::Warning;
-            last.message = format!("and {} more remarks that are not shown", self.left_out + 1);
+            last.message = format!("{} more notes are not shown", self.left_out + 1);
         }
         self.kept
     }

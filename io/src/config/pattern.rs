@@ -6,7 +6,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// One octet or group: the numbers from `low` to `high`.
+/// The inclusive range of values that one octet or group matches.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 struct Part {
     low: u16,
@@ -40,12 +40,12 @@ pub struct V4Pattern([Part; 4]);
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct V6Pattern([Part; 8]);
 
-/// What an address pattern may look like, for messages.
+/// The syntax of an address pattern, for error messages.
 pub(crate) const PATTERN_SYNTAX: &str = "an address whose parts are numbers, ranges or *, such as \
      10.3.10.7, 10.3.16.*, 10.3.10.4-18 or fe80::1-ff";
 
 impl AddressPattern {
-    /// Reads a pattern; `None` if `text` is none.
+    /// Parses a pattern. Returns `None` if it is invalid.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         match text.rsplit_once(':') {
@@ -58,7 +58,7 @@ impl AddressPattern {
         }
     }
 
-    /// Whether `address` is one of the set. An IPv4 address mapped into IPv6 counts as IPv4.
+    /// Whether the pattern matches `address`. An IPv4-mapped IPv6 address is treated as IPv4.
     #[must_use]
     pub fn matches(&self, address: IpAddr) -> bool {
         match (self, address.to_canonical()) {
@@ -72,8 +72,8 @@ impl AddressPattern {
         }
     }
 
-    /// Whether it can stand in a member list: only the last octet of an IPv4 address may be a
-    /// range or `*`, and an IPv6 address must be a single one.
+    /// Whether the pattern is valid in a member list: an IPv4 address in which only the last octet
+    /// may be a range or `*`, or a single IPv6 address.
     #[must_use]
     pub fn is_listable(&self) -> bool {
         match self {
@@ -82,7 +82,7 @@ impl AddressPattern {
         }
     }
 
-    /// How many addresses it holds; saturates.
+    /// Returns the number of matching addresses, saturating at `u64::MAX`.
     #[must_use]
     pub fn count(&self) -> u64 {
         let parts: &[Part] = match self {
@@ -93,8 +93,8 @@ impl AddressPattern {
         sizes.fold(1, u64::saturating_mul)
     }
 
-    /// The addresses of a pattern that [`is_listable`](Self::is_listable), in order; of any other
-    /// only those that begin with the lowest numbers.
+    /// Iterates over the addresses in ascending order. Only the last octet or group varies, so the
+    /// result is complete only if the pattern [`is_listable`](Self::is_listable).
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
         let (lows, last) = match self {
             Self::V4(V4Pattern(parts)) => (parts.iter().map(|p| p.low).collect(), parts[3]),
@@ -147,7 +147,7 @@ fn part(piece: &str, radix: u32, max: u16) -> Option<Part> {
         return Some(Part { low: 0, high: max });
     }
     let number = |text: &str| {
-        // `from_str_radix` takes a sign, an address does not.
+        // `from_str_radix` accepts a sign, which is not valid in an address.
         let digits = text.chars().all(|c| c.is_digit(radix));
         u16::from_str_radix(text, radix).ok().filter(|n| digits && *n <= max)
     };

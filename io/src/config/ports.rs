@@ -1,18 +1,18 @@
-//! Ports to listen on and to dial from.
+//! Settings for the listening port and for the source ports of outgoing connections.
 
-/// `<port>`: where a node listens for others.
+/// `<port>`: the port on which a node listens for peers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Port {
     /// The first port that is tried.
     pub first: u16,
-    /// Whether the next one is tried when one is taken.
+    /// Whether to try the next port if one is in use.
     pub auto_increment: bool,
-    /// How many are tried; does not count without auto-increment.
+    /// The number of ports to try. Ignored without auto-increment.
     pub count: u16,
 }
 
 impl Default for Port {
-    /// 2434, the next ones when it is taken, a hundred in all.
+    /// Port 2434, with auto-increment over 100 ports.
     fn default() -> Self {
         Self { first: 2434, auto_increment: true, count: 100 }
     }
@@ -26,12 +26,12 @@ impl Port {
     }
 }
 
-/// What `<ports>` of `<outbound-ports>` may hold, for messages.
-pub(crate) const PORTS_SYNTAX: &str = "ports and ranges of ports from 1 to 65535, separated by commas, such as 33000-35000,37000; \
-     * or 0 for any port";
+/// The syntax of `<ports>` in `<outbound-ports>`, for error messages.
+pub(crate) const PORTS_SYNTAX: &str = "comma-separated ports or port ranges from 1 to 65535, such as 33000-35000,37000, or * or 0 \
+     for any port";
 
-/// Reads `33000-35000`, `37000,37001` and mixtures. The ports are sorted and joined into as few
-/// ranges as possible; none means any port, as do `*` and `0`, Hazelcast's words for it.
+/// Parses ports and ranges such as `33000-35000,37000` into sorted, merged ranges. An empty result
+/// means any port, which Hazelcast writes as `*` or `0`. Returns `None` if `text` is invalid.
 #[must_use]
 pub fn parse_outbound_ports(text: &str) -> Option<Vec<(u16, u16)>> {
     let mut ranges = Vec::new();
@@ -55,7 +55,7 @@ pub fn parse_outbound_ports(text: &str) -> Option<Vec<(u16, u16)>> {
     Some(joined(ranges))
 }
 
-/// Sorts ranges and joins those that touch.
+/// Sorts ranges and merges those that overlap or are adjacent.
 pub(crate) fn joined(mut ranges: Vec<(u16, u16)>) -> Vec<(u16, u16)> {
     ranges.sort_unstable();
     let mut out: Vec<(u16, u16)> = Vec::with_capacity(ranges.len());

@@ -39,9 +39,9 @@ pub struct Ec2Config {
     pub filters: Vec<(String, String)>,
     /// The ports of the nodes; `None`: this node's configured port.
     pub ports: Option<RangeInclusive<u16>>,
-    /// The time limit for connecting.
+    /// The connect timeout.
     pub connect_timeout: Option<Duration>,
-    /// The time limit for the response.
+    /// The response timeout.
     pub read_timeout: Option<Duration>,
 }
 

@@ -1,4 +1,4 @@
-//! `<public-address>`: where others reach this node.
+//! `<public-address>`: the address that a node advertises to its peers.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -8,15 +8,15 @@ use super::members::{is_host_name, lookup, split_port};
 /// `host[:port]`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PublicAddress {
-    /// A name or an address.
+    /// A host name or IP address.
     pub host: String,
-    /// The port; `None`: the one that the node listens on.
+    /// The port. `None` means the listening port.
     pub port: Option<u16>,
 }
 
 impl PublicAddress {
-    /// Reads `host`, `host:port`, an IPv6 address, or one in brackets with a port; `None` if
-    /// `text` is none of them.
+    /// Parses `host`, `host:port`, an IPv6 address or `[v6]:port`. Returns `None` if `text` is
+    /// invalid.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (host, port) = split_port(text)?;
@@ -24,7 +24,7 @@ impl PublicAddress {
         fits.then(|| Self { host: host.to_owned(), port })
     }
 
-    /// All addresses of the host. Waits at most five seconds for a name server.
+    /// Resolves the host to all of its addresses, waiting at most 30 seconds.
     ///
     /// # Errors
     /// The name does not resolve.
@@ -32,17 +32,19 @@ impl PublicAddress {
         lookup(&self.host).await
     }
 
-    /// The address to tell others, for a node that listens on `listen_port`. A name is asked for
-    /// once, for at most five seconds, and its first address is taken.
+    /// Returns the address to advertise for a node that listens on `listen_port`. A host name is
+    /// resolved once, waiting at most 30 seconds, and its first address is used.
     ///
     /// # Errors
-    /// What the system says if the name does not resolve.
+    /// The name does not resolve.
     pub async fn resolve(&self, listen_port: u16) -> io::Result<SocketAddr> {
         let port = self.port.unwrap_or(listen_port);
         if let Ok(ip) = self.host.parse::<IpAddr>() {
             return Ok(SocketAddr::new(ip, port));
         }
         let found = lookup(&self.host).await?.first().map(|ip| SocketAddr::new(*ip, port));
-        found.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the name has no address"))
+        found.ok_or_else(|| {
+            io::Error::new(io::ErrorKind::NotFound, "the host name resolved to no addresses")
+        })
     }
 }

@@ -1,28 +1,28 @@
-//! A password in memory.
+//! A wrapper that keeps passwords out of logs and zeroes them on drop.
 
 use std::fmt;
 
 use zeroize::Zeroize;
 
-/// A password or passphrase. It never prints: `Debug` shows three stars, there is no `Display`,
-/// and the memory is wiped when it is dropped.
+/// A password or passphrase. `Debug` prints `***`, there is no `Display`, and the memory is zeroed
+/// on drop.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
 impl Secret {
-    /// Takes the text.
+    /// Wraps `text`.
     #[must_use]
     pub fn new(text: String) -> Self {
         Self(text)
     }
 
-    /// The text itself. Whoever calls this keeps it out of logs, messages and datagrams.
+    /// Returns the plaintext. The caller must keep it out of logs, messages and datagrams.
     #[must_use]
     pub fn expose(&self) -> &str {
         &self.0
     }
 
-    /// Whether there is nothing in it.
+    /// Whether the secret is the empty string.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

@@ -1,4 +1,4 @@
-//! What a node needs from the two files, every default applied.
+//! A node's settings, merged from both configuration files with all defaults applied.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -18,102 +18,106 @@ use super::public::PublicAddress;
 use super::secret::Secret;
 use super::timings;
 
-/// What a node is started with. Command line and environment may then replace single fields.
+/// The settings that a node starts with. Command-line flags and environment variables may override
+/// individual fields.
 ///
-/// # From Hazelcast's seconds to timings
+/// # Mapping Hazelcast properties to timings
 ///
-/// Without a file `Timings::default()` holds; a value in the file wins. How:
+/// `Timings::default()` applies unless the file sets one of these:
 ///
-/// * `hazelcast.max.no.heartbeat.seconds` is [`Timings::max_no_heartbeat`] as it stands.
-/// * `hazelcast.wait.seconds.before.join`, or else `<multicast-timeout-seconds>`, is
-///   [`Timings::found_wait`], raised to two announcements if it is shorter: nobody is found in no
-///   time. A node then defers to a smaller id for a second longer than that
-///   ([`Timings::defer_wait`]): that one may have started later, and waits as long.
-///   `hazelcast.max.wait.seconds.before.join` bounds both together.
-/// * `hazelcast.heartbeat.interval.seconds` cannot be taken as it stands. Hazelcast's heartbeat
-///   only feeds the limit above; ours is the leader's, and elections wait for several of them: with
-///   OrientDB's 5 s nobody would decide for 15 to 30 s after a crash. So OrientDB's 5 s stand for
-///   Quorate's own 100 ms and other values keep that ratio, 1/50, between 100 ms and 1 s; the
-///   election times keep theirs to the heartbeat, 3 to 6 of them. Nodes thus hear of each other at
-///   least as often as the file asks, and a slow network can still be given more time.
-/// * The limit must leave room for lost heartbeats, or the healthy are removed (hazelcast #6108):
-///   at or below the interval it is an error, below three intervals, or below three of the
-///   longest election, a warning. If the file has an interval and no limit, the limit is six
-///   intervals, OrientDB's ratio, and never below Quorate's own 5 s.
-/// * `hazelcast.max.join.seconds` and the merge delays change nothing: a node goes on trying to
-///   join, and clusters of one name meet as soon as one hears of the other.
+/// - `hazelcast.max.no.heartbeat.seconds` becomes [`Timings::max_no_heartbeat`] unchanged.
+/// - `hazelcast.wait.seconds.before.join`, or else `<multicast-timeout-seconds>`, becomes
+///   [`Timings::found_wait`], raised to at least two announcement intervals so that discovery can
+///   succeed. [`Timings::defer_wait`], for which a node defers to a node with a smaller id, is one
+///   second longer, because that node may have started later and waits just as long.
+///   `hazelcast.max.wait.seconds.before.join` limits the sum of both.
+/// - `hazelcast.heartbeat.interval.seconds` is scaled. Hazelcast uses heartbeats only for failure
+///   detection, but Quorate's are Raft heartbeats, and an election starts after 3 to 6 missed ones.
+///   OrientDB's 5 s would leave the cluster without a leader for 15 to 30 s after a crash. The
+///   value is therefore divided by 50 and clamped to between 100 ms and 1 s. Heartbeats are then at
+///   least as frequent as configured, and a slow network can still be given more time.
+/// - The heartbeat timeout must tolerate lost heartbeats, or healthy servers are removed (Hazelcast
+///   issue 6108). A timeout at or below the interval is an error. One below three intervals, or
+///   below three times the maximum election timeout, is a warning. If the file sets only the
+///   interval, the timeout is six intervals (OrientDB's ratio), but at least Quorate's default of 5
+///   s.
+/// - `hazelcast.max.join.seconds` and the merge delays have no effect. A node retries joining
+///   indefinitely, and clusters with the same group name are compared as soon as they discover each
+///   other.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The group name.
     pub group: String,
     /// The group password.
     pub password: Secret,
-    /// What `<symmetric-encryption>` adds to the shared key, if enabled.
+    /// Additional key derivation input from `<symmetric-encryption>`, if it is enabled.
     pub encryption: Option<EncryptionSettings>,
-    /// Where to listen for other nodes.
+    /// The port on which to listen for peers.
     pub port: Port,
-    /// Ports to dial from, as sorted ranges; empty: any.
+    /// Sorted ranges of source ports for outgoing connections. Empty means any port.
     pub outbound_ports: Vec<(u16, u16)>,
-    /// Whether a port that was just given up may be taken again at once.
+    /// Whether to set `SO_REUSEADDR`, so that a recently closed port can be bound again
+    /// immediately.
     pub reuse_address: bool,
     /// Which of the host's addresses may be used.
     pub interfaces: Interfaces,
-    /// Where others reach this node, if not where it listens.
+    /// The address advertised to peers, if it differs from the listening address.
     pub public_address: Option<PublicAddress>,
-    /// How to announce and to listen for announcements; `None`: not at all.
+    /// Multicast discovery, or `None` if it is disabled.
     pub multicast: Option<MulticastSettings>,
-    /// The TCP/IP member list; `None`: there is none.
+    /// The TCP/IP member list, if one is enabled.
     pub members: Option<Members>,
     /// The DNS, EC2 and Kubernetes discovery providers.
     pub providers: Vec<ProviderConfig>,
     /// Whether a detected cloud provider replaces multicast.
     pub auto_detect: bool,
-    /// How long dialling another node may take.
+    /// Timeout for connecting to a peer.
     pub connect_timeout: Duration,
-    /// What this node makes of the cluster if it founds one.
+    /// The cluster-wide defaults that apply if this node bootstraps the cluster.
     pub defaults: Defaults,
-    /// Rules of the databases.
+    /// The database configuration.
     pub database: DatabaseConfig,
-    /// All durations.
+    /// Timeouts and intervals.
     pub timings: Timings,
 }
 
-/// `<symmetric-encryption>`: must be equal on every node of a cluster, `algorithm` excepted.
+/// `<symmetric-encryption>`. All fields except `algorithm` must be equal on every node of a
+/// cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EncryptionSettings {
-    /// As written; the cipher is a modern authenticated one whatever stands here.
+    /// The algorithm as written. It does not affect the cipher.
     pub algorithm: String,
-    /// Goes into the key.
+    /// The salt, an input to key derivation.
     pub salt: String,
-    /// Goes into the key.
+    /// The password, an input to key derivation.
     pub password: Secret,
-    /// Goes into the key.
+    /// The iteration count, an input to key derivation.
     pub iteration_count: u32,
 }
 
-/// How to find others by multicast.
+/// Settings of multicast discovery.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MulticastSettings {
     /// The multicast address.
     pub group: Ipv4Addr,
     /// The UDP port.
     pub port: u16,
-    /// How many hops, 0 to 255.
+    /// The time to live in hops.
     pub time_to_live: u8,
-    /// Whether to use it also when bound to a loopback address. It has nothing to do with
-    /// `IP_MULTICAST_LOOP`, which stays on: several nodes on one host find each other.
+    /// Whether to use multicast when bound to a loopback address. `IP_MULTICAST_LOOP` stays on
+    /// regardless, so nodes on the same host find each other.
     pub loopback: bool,
-    /// Whose datagrams are heeded.
+    /// The source addresses whose datagrams are accepted.
     pub trusted: Patterns,
 }
 
 impl Settings {
-    /// What a node needs, from either file, both or none, and remarks on the values. Without a
-    /// hazelcast.xml everything is as in the one that OrientDB ships (multicast to
-    /// 235.1.1.1:2434), except that Quorate's own faster timings hold.
+    /// Builds the settings from the two optional files and returns notes about their values.
+    /// Without a `hazelcast.xml`, the settings match the file that OrientDB ships (multicast to
+    /// 235.1.1.1:2434), except that Quorate's faster timings apply.
     ///
     /// # Errors
-    /// [`ConfigError::HeartbeatLimit`]; all else was checked when the files were read.
+    /// [`ConfigError::HeartbeatLimit`]. Everything else was validated when the files were parsed.
     pub fn new(
         hazelcast: Option<Hazelcast>,
         database: Option<DatabaseConfig>,
@@ -156,8 +160,8 @@ impl Settings {
         Ok((settings, notes.finish()))
     }
 
-    /// Whether the password is the one that everyone knows, or none: it authenticates nobody, and
-    /// every start says so.
+    /// Whether the password is empty or the well-known default. It then provides no authentication,
+    /// and the node warns about it at startup.
     #[must_use]
     pub fn password_is_public(&self) -> bool {
         self.password.is_empty() || self.password.expose() == DEFAULT_GROUP
@@ -172,7 +176,7 @@ impl MulticastSettings {
 }
 
 impl Hazelcast {
-    /// What holds without a file: as in the one that OrientDB ships, without its properties.
+    /// The configuration used without a file: the one that OrientDB ships, minus its properties.
     #[must_use]
     pub fn without_file() -> Self {
         let network = Network::default();
@@ -180,7 +184,8 @@ impl Hazelcast {
     }
 }
 
-/// The database JSON wins over the property, since it is what a founder replicates.
+/// Returns the value of the Hazelcast property, and warns if the database JSON overrides it. The
+/// JSON takes precedence because it is replicated at bootstrap.
 fn auto_remove(
     hazelcast: &Hazelcast,
     database: &DatabaseConfig,
@@ -191,7 +196,7 @@ fn auto_remove(
         notes.warn(
             property.place.clone(),
             format!(
-                "is not used: autoRemoveOfflineServers in line {} of {} says otherwise",
+                "ignored: overridden by autoRemoveOfflineServers on line {} of {}",
                 json.place.line, json.place.file
             ),
         );

@@ -1,4 +1,5 @@
-//! From Hazelcast's seconds to [`Timings`]; the rules stand at [`Settings`](super::Settings).
+//! Derives [`Timings`] from Hazelcast's properties. The rules are documented on
+//! [`Settings`](super::Settings).
 
 use std::time::Duration;
 
@@ -8,18 +9,18 @@ use super::error::{ConfigError, Place};
 use super::hazelcast::{At, Hazelcast, Properties};
 use super::note::Notes;
 
-/// Hazelcast's heartbeat interval is so many of ours.
+/// Hazelcast's heartbeat interval is divided by this to get the Raft heartbeat interval.
 const RATIO: u32 = 50;
-/// The slowest heartbeat of a leader: the election then takes 3 to 6 s.
+/// The longest Raft heartbeat interval. It gives an election timeout of 3 to 6 s.
 const HEARTBEAT_MAX: Duration = Duration::from_secs(1);
-/// The fewest intervals in a limit.
+/// The smallest heartbeat timeout, in intervals, that does not cause a warning.
 const LIMIT_INTERVALS: u64 = 3;
-/// The limit if there is none, in intervals.
+/// The default heartbeat timeout, in intervals.
 const LIMIT_INTERVALS_USUAL: u64 = 6;
-/// How much longer than its own wait a node defers.
+/// How much longer than its own bootstrap wait a node defers to another node.
 const DEFER_MARGIN: Duration = Duration::from_secs(1);
 
-/// The timings of a node with this file.
+/// Computes the timings for this file.
 pub(super) fn of(hazelcast: &Hazelcast, notes: &mut Notes) -> Result<Timings, ConfigError> {
     let mut timings = Timings::default();
     let properties = &hazelcast.properties;
@@ -43,8 +44,7 @@ fn heartbeat(timings: &mut Timings, properties: &Properties, notes: &mut Notes) 
     notes.info(
         interval.place.clone(),
         format!(
-            "nodes hear from each other at least that often; the leader's own heartbeat is {} ms, \
-             so that a new one is found in time",
+            "scaled to a Raft heartbeat interval of {} ms to keep leader elections fast",
             timings.heartbeat.as_millis()
         ),
     );
@@ -78,8 +78,8 @@ fn limit(
             notes.warn(
                 limit.place.clone(),
                 format!(
-                    "is less than three heartbeat intervals: a short pause may remove healthy \
-                     servers; {least_seconds} or more is safe"
+                    "shorter than three heartbeat intervals, so a brief pause may remove healthy \
+                     servers; use {least_seconds} or more"
                 ),
             );
             return Ok(());
@@ -89,8 +89,8 @@ fn limit(
         notes.warn(
             limit.place.clone(),
             format!(
-                "is near the time that an election takes (up to {} ms): a short pause may remove \
-                 healthy servers; 2 or more is safe",
+                "close to the election timeout (up to {} ms), so a brief pause may remove healthy \
+                 servers; use 2 or more",
                 timings.election_max.as_millis()
             ),
         );
@@ -112,13 +112,19 @@ fn founding(timings: &mut Timings, hazelcast: &Hazelcast, notes: &mut Notes) {
         if let Some(at) = properties.wait_before_join.as_ref().filter(|_| wait < least) {
             notes.warn(
                 at.place.clone(),
-                format!("counts as {} ms: nobody is found in no time", least.as_millis()),
+                format!(
+                    "raised to {} ms, the minimum time needed to discover other nodes",
+                    least.as_millis()
+                ),
             );
         }
     }
     let Some(most) = &properties.max_wait_before_join else { return };
     if seconds(most) < timings.found_wait {
-        notes.warn(most.place.clone(), "is less than the wait before founding, which is kept");
+        notes.warn(
+            most.place.clone(),
+            "shorter than the wait before bootstrapping a cluster, which is not reduced",
+        );
     }
     let rest = seconds(most).saturating_sub(timings.found_wait);
     timings.defer_wait = timings.defer_wait.min(rest.max(DEFER_MARGIN));
@@ -134,11 +140,13 @@ fn remarks(properties: &Properties, notes: &mut Notes) {
     if properties.initial_min_cluster_size.as_ref().is_some_and(|at| at.value > 1) {
         say(
             &properties.initial_min_cluster_size,
-            "nodes start, but no database can be created before so many were members at once",
+            "nodes start normally, but databases can be created only once the cluster has reached \
+             this size",
         );
     }
-    say(&properties.max_join, "changes nothing: a node goes on trying until it has joined");
-    let merge = "changes nothing: clusters of one name are compared as soon as they meet";
+    say(&properties.max_join, "ignored: a node retries joining indefinitely");
+    let merge = "ignored: clusters with the same group name are compared as soon as they discover each \
+         other";
     say(&properties.merge_first_run_delay, merge);
     say(&properties.merge_next_run_delay, merge);
 }

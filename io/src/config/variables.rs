@@ -1,9 +1,9 @@
-//! `${name}` in hazelcast.xml.
+//! Substitution of `${name}` variables in `hazelcast.xml`.
 
 use super::error::{Bounds, ConfigError, Place};
 use super::note::Notes;
 
-/// Where the values of `${name}` come from: the environment, the command line, a test's table.
+/// The source of values for `${name}`, such as the environment or the command line.
 pub struct Variables<'a> {
     lookup: &'a dyn Fn(&str) -> Option<String>,
 }
@@ -15,26 +15,27 @@ impl std::fmt::Debug for Variables<'_> {
 }
 
 impl<'a> Variables<'a> {
-    /// Asks `lookup` for each variable.
+    /// Looks up each variable with `lookup`.
     #[must_use]
     pub fn new(lookup: &'a dyn Fn(&str) -> Option<String>) -> Self {
         Self { lookup }
     }
 
-    /// The environment of this process. A variable that is not valid Unicode counts as undefined.
+    /// Uses the environment of this process. A variable that is not valid Unicode is treated as
+    /// undefined.
     #[must_use]
     pub fn environment() -> Variables<'static> {
         Variables { lookup: &|name| std::env::var(name).ok() }
     }
 
-    /// No variable is defined.
+    /// Defines no variables.
     #[must_use]
     pub fn none() -> Variables<'static> {
         Variables { lookup: &|_| None }
     }
 
-    /// Replaces each `${name}` once; what is put in is not searched again. An undefined one, and
-    /// one that is never closed, stays as it is, with a warning.
+    /// Replaces each `${name}`, without expanding the substituted text again. An undefined or
+    /// unterminated reference is left unchanged and produces a warning.
     pub(crate) fn replace(
         &self,
         text: &str,
@@ -46,7 +47,11 @@ impl<'a> Variables<'a> {
         while let Some(start) = rest.find("${") {
             out.push_str(&rest[..start]);
             let Some(length) = rest[start..].find('}') else {
-                notes.warn(place.clone(), "`${` is never closed by `}` and stays as it is");
+                notes.warn(
+                    place.clone(),
+                    "unterminated variable reference: `${` has no closing `}` and is left \
+                     unchanged",
+                );
                 rest = &rest[start..];
                 break;
             };
@@ -57,7 +62,7 @@ impl<'a> Variables<'a> {
                     let shown: String = name.chars().take(60).collect();
                     notes.warn(
                         place.clone(),
-                        format!("the variable ${{{shown}}} is not defined and stays as it is"),
+                        format!("undefined variable ${{{shown}}} is left unchanged"),
                     );
                     out.push_str(&rest[start..=start + length]);
                 }

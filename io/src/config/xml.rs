@@ -1,8 +1,9 @@
-//! XML to a small tree of elements that know their line.
+//! Parses XML into a tree of elements with line numbers.
 //!
-//! The tree is bounded in size, depth and number (see [`Bounds`]). A DOCTYPE is refused and only
-//! the five predefined entities and character references are replaced: no file is ever read or
-//! grown through XML. Names lose their namespace prefix and their case, as in Hazelcast's reader.
+//! Size, depth and element count are limited by [`Bounds`]. A DOCTYPE is rejected, and only
+//! character references and the five predefined entities are expanded, which rules out external
+//! entities and entity expansion attacks. As in Hazelcast, names are lowercased and stripped of
+//! their namespace prefix.
 
 use quick_xml::events::{BytesRef, BytesStart, Event};
 use quick_xml::{Reader, XmlVersion};
@@ -12,22 +13,22 @@ use super::file::Lines;
 use super::note::Notes;
 use super::variables::Variables;
 
-/// An element with everything in it.
+/// An XML element with its content.
 #[derive(Debug, Default)]
 pub(crate) struct Element {
-    /// Without prefix, in lower case.
+    /// The name in lower case, without a namespace prefix.
     pub(crate) name: String,
-    /// The line of its `<`.
+    /// The line of the start tag.
     pub(crate) line: u32,
-    /// Name (as the element's) and value.
+    /// Names and values. Names are normalized like element names.
     pub(crate) attributes: Vec<(String, String)>,
-    /// In the order of the file.
+    /// The child elements in file order.
     pub(crate) children: Vec<Element>,
-    /// Its own text, comments left out, trimmed.
+    /// The element's own text, trimmed and without comments.
     pub(crate) text: String,
 }
 
-/// Reads the document; variables are replaced in texts and attribute values.
+/// Parses a document and substitutes variables in text and attribute values.
 pub(crate) fn read(
     file: &str,
     text: &str,
@@ -86,7 +87,7 @@ struct Builder<'a> {
     lines: Lines,
     variables: &'a Variables<'a>,
     notes: &'a mut Notes,
-    /// The elements whose end has not come yet, outermost first.
+    /// The elements that are not closed yet, outermost first.
     open: Vec<Element>,
     root: Option<Element>,
     count: usize,
@@ -109,7 +110,7 @@ impl Builder<'_> {
 
     fn start(&mut self, at: usize, start: &BytesStart<'_>) -> Result<(), ConfigError> {
         if self.open.is_empty() && self.root.is_some() {
-            return Err(self.syntax(at, "a second outermost element".to_owned()));
+            return Err(self.syntax(at, "more than one root element".to_owned()));
         }
         let line = self.lines.of(at);
         self.count += 1;
@@ -131,10 +132,10 @@ impl Builder<'_> {
 
     fn name(&self, at: usize, name: &str) -> Result<String, ConfigError> {
         if name.is_empty() {
-            return Err(self.syntax(at, "an element or attribute without a name".to_owned()));
+            return Err(self.syntax(at, "empty element or attribute name".to_owned()));
         }
         if name.chars().any(char::is_control) {
-            return Err(self.syntax(at, format!("the name {name:?} holds a control character")));
+            return Err(self.syntax(at, format!("the name {name:?} contains a control character")));
         }
         if name.len() > Bounds::NAME_BYTES {
             let place = self.place(self.lines.of(at));
@@ -157,7 +158,7 @@ impl Builder<'_> {
             }
             let attribute = attribute.map_err(|error| self.syntax(at, error.to_string()))?;
             let key = attribute.key.as_ref();
-            // Namespaces and the schema's location say nothing that is needed here.
+            // Namespace declarations and the schema location are not needed.
             if key == "xmlns" || key.starts_with("xmlns:") || key.starts_with("xsi:") {
                 continue;
             }
@@ -175,7 +176,7 @@ impl Builder<'_> {
 
     fn text(&mut self, at: usize, piece: &str) -> Result<(), ConfigError> {
         match self.open.last_mut() {
-            // The space between elements is no text: a long file has much of it.
+            // Skip whitespace between elements, which would otherwise count against the text limit.
             Some(element) if element.text.is_empty() && piece.trim().is_empty() => {}
             Some(element) => element.text.push_str(piece),
             None if piece.trim().is_empty() => {}
@@ -215,13 +216,14 @@ impl Builder<'_> {
         }
         Err(self.syntax(
             at,
-            "it declares an encoding other than UTF-8; save it in UTF-8 and say so in its first line"
+            "the declared encoding is not UTF-8; save the file in UTF-8 and update its XML \
+             declaration"
                 .to_owned(),
         ))
     }
 
     fn end(&mut self) -> Result<(), ConfigError> {
-        // The reader has already refused an end without a start.
+        // quick-xml has already rejected an end tag without a start tag.
         let Some(mut element) = self.open.pop() else { return Ok(()) };
         let mut place = self.place(element.line);
         if !place.path.is_empty() {
@@ -245,12 +247,12 @@ impl Builder<'_> {
                 reason: format!("<{0}> is never closed: </{0}> is missing", open.name),
             });
         }
-        let empty = self.syntax(at, "there is no element in it".to_owned());
+        let empty = self.syntax(at, "no root element".to_owned());
         self.root.ok_or(empty)
     }
 }
 
-/// An element, seen from where it stands: knows its file and path.
+/// A reference to an element that also knows its file and its path from the root.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Node<'a> {
     pub(crate) file: &'a str,
@@ -271,7 +273,7 @@ impl<'a> Node<'a> {
         &self.element.text
     }
 
-    /// The elements in it.
+    /// Iterates over the child elements.
     pub(crate) fn children(&'a self) -> impl Iterator<Item = Node<'a>> {
         let file = self.file;
         self.element.children.iter().map(move |element| Self { file, element, parent: Some(self) })
@@ -299,7 +301,7 @@ impl<'a> Node<'a> {
         place
     }
 
-    /// That its text is not allowed.
+    /// Creates the error for an invalid text in this element.
     pub(crate) fn refused(&self, allowed: impl Into<String>) -> ConfigError {
         ConfigError::value(self.place(), self.text(), allowed)
     }

@@ -80,7 +80,7 @@ mod tests {
     use crate::copies::{BACKUPS_MAX, spare};
 
     #[test]
-    fn an_archive_is_exempt_from_retention_and_eviction() {
+    fn permanent_archive_is_exempt_from_retention_and_eviction() {
         let dir = tempfile::tempdir().unwrap();
         let (files, log) = (Files::new(dir.path()), LogId(1));
         let name = ("demo".to_owned(), "main".to_owned());

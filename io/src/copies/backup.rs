@@ -1,4 +1,4 @@
-//! Putting away what was live once.
+//! Archives replaced or dropped copies in the backup directory.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -13,17 +13,17 @@ use super::{FILE, exists, list, make_dir, name_of, remove_dir, rename, spare, sy
 use crate::engine::{io_fault, settle};
 use crate::store::utc;
 
-/// What is being copied from another file system is called so.
+/// The extension of an archive that is still being copied from another file system.
 const UNFINISHED: &str = "unfinished";
 
-/// So many generations of one shard are kept, the newest; the last is never removed.
+/// How many of a shard's newest archived generations are kept.
 pub const BACKUPS_MAX: usize = 3;
 
-/// Under which names copies are being put away.
+/// The database and shard names that are currently being archived.
 static BUSY: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
-/// Nobody else puts copies away under this name as long as it is held: a shard that was dropped, and the one that has come
-/// under its name since, would take each other's for what is left of a crash.
+/// Exclusive access to the archives of one shard name. Without it, a dropped shard and its
+/// successor of the same name could mistake each other's unfinished archives for crash leftovers.
 struct Alone(PathBuf);
 
 impl Alone {
@@ -31,9 +31,10 @@ impl Alone {
         let mut busy = BUSY.lock().unwrap_or_else(PoisonError::into_inner);
         match busy.insert(name.clone()) {
             true => Ok(Self(name)),
-            false => {
-                Err(Fault::Io(format!("another copy is being put away as {}", name.display())))
-            }
+            false => Err(Fault::Io(format!(
+                "another copy is already being archived as {}",
+                name.display()
+            ))),
         }
     }
 }
@@ -44,19 +45,21 @@ impl Drop for Alone {
     }
 }
 
-/// Moves the directory of a copy to `backup/databases/<database>/<time>-<shard>-<generation>/`, the
-/// whole of it, and removes the oldest of that shard beyond [`BACKUPS_MAX`]. On another file system it
-/// is copied, compared, made durable, and only then removed.
+/// Moves a copy's directory to `backup/databases/<database>/<time>-<shard>-<generation>/`, and
+/// removes the shard's oldest archives beyond [`BACKUPS_MAX`]. Across file systems the directory is
+/// copied, verified and synced before the original is removed.
 ///
 /// # Errors
-/// It cannot be moved: it is where it was, or in both places. Another one is being put away under that name.
+/// The move failed, and the copy is in its old place or in both places; or another copy is being
+/// archived under the same name.
 pub fn retire(
     data: &Path,
     dir: &Path,
     name: &(String, String),
     generation: Generation,
 ) -> Result<(), Fault> {
-    // So that the file alone is the copy, for whoever wants it back. A broken one stays as it is.
+    // Checkpoint, so that the database file is usable on its own. A broken copy is archived as it
+    // is.
     if matches!(settle(&dir.join(FILE)), Ok(false)) {
         return Err(Fault::Io(format!("{} is still being read", dir.display())));
     }
@@ -75,7 +78,8 @@ pub fn retire(
         Ok(()) => {}
         Err(error) if error.kind() == std::io::ErrorKind::CrossesDevices => {
             remove_unfinished(&of, &safe(shard))?;
-            // What cannot be put away keeps its room here.
+            // Free space in the backup directory; until the move succeeds, the copy occupies the
+            // data disk.
             let own = spare::backup_name(name);
             spare::make_room(data, Some(&own), &of, length(dir)?)?;
             copy_whole(dir, &to, |from, to| spare::copy(data, Some(&own), from, to))?;
@@ -91,19 +95,19 @@ pub fn retire(
 
 fn free_name(of: &Path, time: &str, mark: &str) -> PathBuf {
     let first = of.join(format!("{time}{mark}"));
-    // No name of a shard holds a dot: it is always plain whose copy it is.
+    // Shard names contain no dots, so the suffix keeps the name unambiguous.
     let more = (2..).map(|n| of.join(format!("{time}{mark}.{n}")));
     let mut names = std::iter::once(first).chain(more);
     names.find(|path| !path.exists()).unwrap_or_else(|| of.join(mark))
 }
 
-/// A name of the document as the name of a file: none can lead elsewhere.
+/// Sanitizes a database or shard name for use as a single path component.
 pub(super) fn safe(name: &str) -> String {
     let plain = |c: char| if c.is_alphanumeric() || "_-".contains(c) { c } else { '_' };
     name.chars().take(100).map(plain).collect()
 }
 
-/// Copies a directory, file by file. What has come of it goes again if that fails.
+/// Copies a directory file by file, and removes the partial result on failure.
 fn copy_whole(
     from: &Path,
     to: &Path,
@@ -113,13 +117,13 @@ fn copy_whole(
     make_dir(&unfinished)?;
     let copied = copy_files(from, &unfinished, copy).and_then(|()| rename(&unfinished, to));
     if copied.is_err() {
-        // The fault is what counts; what stays is removed by the next attempt.
+        // Report the original fault. The next attempt removes any leftovers.
         let _ = remove_dir(&unfinished);
     }
     copied
 }
 
-/// How long the files in a directory are together.
+/// The total size of the files in a directory.
 fn length(dir: &Path) -> Result<u64, Fault> {
     let files = list(dir)?;
     let lengths = files.iter().map(|path| path.metadata().map(|held| held.len()));
@@ -136,7 +140,10 @@ fn copy_files(
         copy(&path, &target)?;
         sync(&target)?;
         if hash(&path)? != hash(&target)? {
-            return Err(Fault::Io(format!("{} was not copied as it is", path.display())));
+            return Err(Fault::Io(format!(
+                "the archived copy of {} does not match the original",
+                path.display()
+            )));
         }
     }
     sync(unfinished)
@@ -146,7 +153,7 @@ pub(super) fn is_unfinished(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == UNFINISHED)
 }
 
-/// What a process that was killed has left of copies of that shard. Nobody else puts any away under its name now.
+/// Removes the shard's unfinished archives, left by a killed process. The caller holds its lock.
 fn remove_unfinished(of: &Path, shard: &str) -> Result<(), Fault> {
     let all = list(of)?;
     let left = all.iter().filter(|path| is_unfinished(path));
@@ -160,21 +167,22 @@ fn hash(path: &Path) -> Result<blake3::Hash, Fault> {
     Ok(hasher.finalize())
 }
 
-/// Whose copy lies there, by `<time>-<shard>-<generation>`: other shards' names may begin or end the same.
+/// Extracts the shard from `<time>-<shard>-<generation>`. Shard names may contain hyphens.
 pub(super) fn shard_of(name: &str) -> Option<&str> {
     let (_time, copy) = name.split_once('-')?;
     copy.rsplit_once('-').map(|(shard, _generation)| shard)
 }
 
-/// Names sort by time; that of the newest may not, if a clock was ahead once. What is not whole takes the place of
-/// none that is.
+/// Removes a shard's oldest archives. Names sort by time, but `newest` is always kept in case the
+/// clock was once ahead. Unfinished archives do not count towards the limit.
 fn thin_out(of: &Path, shard: &str, newest: &Path) -> Result<(), Fault> {
     let all = list(of)?;
     let whole =
         all.iter().filter(|path| !is_unfinished(path) && !is_permanent(path) && *path != newest);
     let of_shard = whole.filter(|path| shard_of(name_of(path)) == Some(shard));
     let mut kept: Vec<&PathBuf> = of_shard.collect();
-    // What was dropped, perhaps by mistake, is not to go for what has come under its name since.
+    // Keep the last dropped copy: the drop may have been a mistake, and a new database of the same
+    // name must not displace it.
     let dropped = kept.iter().rposition(|path| exists(&path.join(spare::GONE)).unwrap_or(true));
     if let Some(dropped) = dropped {
         kept.remove(dropped);

@@ -1,8 +1,8 @@
-//! What the directory held as another node, taken over as the content of shards.
+//! Imports databases from the data directory's previous identity as the content of shards.
 //!
-//! It lies where it was moved aside, whole, and stays there: it is read, never written. The store that
-//! lies beside it says which copy was live, and what its log holds: a copy that lacks an entry of its log
-//! is refused, for it was to be whole before it was put there.
+//! The previous node's files were moved aside intact, and are only read. Its log store identifies
+//! the live copy and the last entry with content. A copy that lacks that entry is rejected, because
+//! it should have been complete before it was moved.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ use super::{FILE, Files, make_dir, remove_dir, rename, room, spare, staged, sync
 use crate::engine::{put_position, snapshot_to};
 use crate::store::{self, Reader, StoreError, View};
 
-/// What was live of a log.
+/// The live copy of one of the previous node's logs.
 #[derive(Clone, Copy, Debug)]
 struct Live {
     generation: Generation,
@@ -26,15 +26,15 @@ struct Live {
     last: Index,
 }
 
-/// What the directory held as another node; read once, for many shards.
+/// A cache of the previous node's state, which is read once and used for many shards.
 #[derive(Debug, Default)]
 pub struct Former(Mutex<Option<OfNode>>);
 
-/// Where it lies, and what was live.
+/// A previous node's id, directory and live copies.
 type OfNode = (NodeId, PathBuf, BTreeMap<LogId, Live>);
 
 impl Former {
-    /// Where the files of that node lie, and what was live of that log.
+    /// The directory of the origin's node, and the live copy of its log.
     fn of(&self, data: &Path, origin: Origin) -> Result<(PathBuf, Option<Live>), Fault> {
         let mut held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let of_node = match held.take() {
@@ -50,9 +50,9 @@ fn read(data: &Path, node: NodeId) -> Result<OfNode, Fault> {
     let failed = |error: StoreError| Fault::Io(error.to_string());
     let path = store::put_aside(data, node).map_err(failed)?.ok_or_else(|| {
         let clusters = data.join("backup/clusters");
-        Fault::Missing(format!("what the node {node} held under {}", clusters.display()))
+        Fault::Missing(format!("the files of previous node {node} under {}", clusters.display()))
     })?;
-    // Of each log one index is wanted: the last entry is most often the one.
+    // Only one index per log is needed, and it is usually the last entry.
     let window = Window { entries_max: 1, bytes_max: 0 };
     let View { recovered, reader, .. } = store::read_only(&path, window).map_err(failed)?;
     let mut live = BTreeMap::new();
@@ -65,7 +65,7 @@ fn read(data: &Path, node: NodeId) -> Result<OfNode, Fault> {
     Ok((node, path, live))
 }
 
-/// The last entry of a log that its copy comes to stand at. A mark changes no copy.
+/// The index of a log's last entry with content. Verification marks do not count.
 fn last_content(reader: &Reader, log: LogId, held: &RecoveredLog) -> Result<Index, StoreError> {
     let mut index = held.entries.last().map_or(Index::ZERO, |entry| entry.index);
     while index > held.snapshot.index {
@@ -83,13 +83,14 @@ fn last_content(reader: &Reader, log: LogId, held: &RecoveredLog) -> Result<Inde
 }
 
 impl Files {
-    /// Whether these live copies fit on the disk a second time, if need be in the place of what was put away.
+    /// Checks that duplicates of these live copies fit on the disk, if necessary by evicting
+    /// archives.
     ///
     /// # Errors
-    /// [`Fault::Full`], with what is missing. [`Fault::Io`]: it cannot be asked.
+    /// [`Fault::Full`] with the shortfall, or [`Fault::Io`] if the free space cannot be determined.
     pub fn fit(&self, copies: &[(LogId, Generation)]) -> Result<(), Fault> {
         let files = copies.iter().map(|(log, live)| self.copy(*log, *live));
-        // What of a copy still stands in its write-ahead log counts as well.
+        // Count the WAL too.
         let length = |path: PathBuf| {
             let wal = path.with_file_name(format!("{FILE}-wal"));
             [path, wal].map(|path| path.metadata().map_or(0, |held| held.len())).iter().sum::<u64>()
@@ -97,12 +98,12 @@ impl Files {
         self.could_make_room(files.map(length).sum())
     }
 
-    /// Takes what this directory held as another node as a copy at this position, and gives it its place
-    /// as this generation, durably with every name on the way to it. May be done again.
+    /// Durably installs the previous node's copy of `origin` as generation `to` of `log`, at
+    /// position `at`. Idempotent.
     ///
     /// # Errors
-    /// [`Fault::Missing`]: it is not where it was moved. [`Fault::Corrupt`]: it is damaged, or lacks
-    /// something. Others: it cannot be read, or the copy cannot be written.
+    /// [`Fault::Missing`] if the source does not exist, [`Fault::Corrupt`] if it is corrupt or
+    /// incomplete, or another fault if a read or write fails.
     pub fn import(
         &self,
         former: &Former,
@@ -125,26 +126,26 @@ impl Files {
         remove_dir(&made)?;
         make_dir(&made)?;
         let fits = self.make_room_for(log, &made, &from);
-        // Others write to the same disk meanwhile.
+        // Keep checking, since other writers share the disk.
         let has_room = || spare::make_room(&self.data, None, &made, 0).is_ok();
         let taken = fits
             .and_then(|()| snapshot_to(&from, &made.join(FILE), |_| has_room()))
             .map_err(|fault| room::check(&made, 0).err().unwrap_or(fault));
         if taken.is_err() {
-            // The fault is what counts; what stays is removed by the next attempt.
+            // Report the original fault. The next attempt removes any leftovers.
             let _ = remove_dir(&made);
         }
         let held = taken?;
         if held.index < live.last {
             let (path, last) = (from.display(), live.last);
             return Err(Fault::Corrupt(format!(
-                "{path} ends at entry {}, its log at {last}",
+                "{path} is incomplete: it ends at entry {}, but its log ends at entry {last}",
                 held.index
             )));
         }
         put_position(&made.join(FILE), at, notes)?;
         sync(&made)?;
-        // What an interrupted attempt has put there was never opened.
+        // A directory left by an interrupted attempt was never opened, so it can be replaced.
         remove_dir(&place)?;
         rename(&made, &place)?;
         for dir in [shard, self.shards(), self.data.clone()] {

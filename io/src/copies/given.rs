@@ -1,8 +1,8 @@
-//! What is given to another server.
+//! The donor's data source for a snapshot transfer.
 //!
-//! A live copy is held still and read where it lies, so that giving it costs no second file. But its
-//! WAL grows meanwhile with all that is written: beyond [`WAL_BYTES_MAX`] the copy is copied aside, a
-//! part between one chunk and the next, and let go.
+//! A live copy is pinned and read in place, so a transfer needs no second file. Its WAL grows in
+//! the meantime. Beyond [`WAL_BYTES_MAX`], the copy is spilled to a separate file, piece by piece
+//! between chunks, and then unpinned.
 
 use std::path::PathBuf;
 
@@ -15,33 +15,33 @@ use super::outgoing::chunk;
 use super::{Files, OUTGOING, Outgoing, remove_dir, room};
 use crate::engine::Pinned;
 
-/// So long the WAL of a copy may grow for those who fetch the copy.
+/// How much the WAL may grow while the copy is pinned.
 const WAL_BYTES_MAX: u64 = 128 * 1024 * 1024;
-/// So much is copied aside at once: whoever fetches waits meanwhile.
+/// Bytes spilled per step. The receiver waits during a step.
 const ASIDE_BYTES: usize = 8 * 1024 * 1024;
 
-/// A copy at one position, or a file that was handed to this node.
+/// The file served in a transfer: a copy at one position, or an uploaded file.
 pub struct Given {
     source: Source,
-    /// How much was in the WAL when the copy was held: SQLite begins it anew with the next write.
+    /// The WAL size when the copy was pinned. SQLite may restart the WAL on the next write.
     wal_bytes: u64,
-    /// By how much it may grow before the copy is let go.
+    /// How much the WAL may grow before the copy is spilled and unpinned.
     grows_max: u64,
 }
 
 enum Source {
-    /// A file that does not change.
+    /// An immutable file.
     File(Outgoing),
-    /// The live copy.
+    /// The pinned live copy.
     Held(Box<Held>),
 }
 
-/// What happens to copies that were put away, where a second file is needed and there is no room for it.
+/// Whether archived copies may be evicted to make space for a snapshot file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Spares {
-    /// The oldest go.
+    /// Evict the oldest archives as needed.
     Go,
-    /// They stay, and nothing is given.
+    /// Keep all archives, and fail if there is not enough space.
     Stay,
 }
 
@@ -50,17 +50,17 @@ struct Held {
     spares: Spares,
     files: Files,
     log: LogId,
-    /// Where it is copied aside to, if that becomes necessary.
+    /// The directory for the spill file, should one be needed.
     dir: PathBuf,
-    /// What lies there already.
+    /// The partly written spill file.
     aside: Option<Outgoing>,
 }
 
 impl Given {
-    /// Holds the live copy, or takes a snapshot of it if it never comes to rest. Its writer goes on.
+    /// Pins the live copy, or takes a snapshot if it cannot be pinned. Writes continue meanwhile.
     ///
     /// # Errors
-    /// It cannot be read, or the snapshot cannot be written.
+    /// The copy cannot be read, or the snapshot cannot be written.
     pub fn hold(
         files: &Files,
         log: LogId,
@@ -70,7 +70,7 @@ impl Given {
         goes_on: impl FnMut() -> bool,
     ) -> Result<Self, Fault> {
         let Some(pinned) = Pinned::open(&files.copy(log, live))? else {
-            debug!(log = log.0, "the copy is never at rest: a snapshot of it is taken");
+            debug!(log = log.0, "cannot pin the copy; taking a snapshot instead");
             if spares == Spares::Go {
                 files.make_room_for(log, &files.shard(log), &files.copy(log, live))?;
             }
@@ -84,13 +84,13 @@ impl Given {
         Ok(Self { source, wal_bytes, grows_max: WAL_BYTES_MAX })
     }
 
-    /// A file that does not change.
+    /// Serves an immutable file.
     #[must_use]
     pub fn file(file: Outgoing) -> Self {
         Self { source: Source::File(file), wal_bytes: 0, grows_max: WAL_BYTES_MAX }
     }
 
-    /// What it holds.
+    /// The log position of the content.
     #[must_use]
     pub fn position(&self) -> Position {
         match &self.source {
@@ -99,7 +99,7 @@ impl Given {
         }
     }
 
-    /// How long it is.
+    /// The size in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         match &self.source {
@@ -108,10 +108,10 @@ impl Given {
         }
     }
 
-    /// Reads a chunk; not its content if its hash is `known`.
+    /// Reads a chunk. Its content is omitted if its hash equals `known`.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// The read failed.
     pub fn read(
         &self,
         at: u64,
@@ -129,11 +129,11 @@ impl Given {
         }
     }
 
-    /// Sees to it that the WAL does not grow without bound for this: call it between chunks, and from
-    /// time to time when none is asked for. Whether it has more to do at once.
+    /// Bounds WAL growth by spilling the copy when necessary. Call between chunks, and periodically
+    /// while idle. Returns true if it should be called again immediately.
     ///
     /// # Errors
-    /// The copy cannot be copied aside.
+    /// The spill file cannot be written.
     pub fn tend(&mut self) -> Result<bool, Fault> {
         let Source::Held(held) = &mut self.source else { return Ok(false) };
         let Held { pinned, spares, files, log, dir, aside } = held.as_mut();
@@ -157,7 +157,7 @@ impl Given {
         };
         let left = usize::try_from(pinned.bytes() - file.bytes()).unwrap_or(usize::MAX);
         let mut part = vec![0; left.min(ASIDE_BYTES)];
-        // Others may have taken what there was for it.
+        // Other writers may have used up the space since the first check.
         room::check(to, part.len() as u64)?;
         pinned.read(file.bytes(), &mut part)?;
         file.add(&part)?;
@@ -170,13 +170,13 @@ impl Given {
         Ok(false)
     }
 
-    /// Whether the live copy is held for it.
+    /// Whether the live copy is still pinned.
     #[cfg(test)]
     pub(super) fn holds(&self) -> bool {
         matches!(self.source, Source::Held(_))
     }
 
-    /// Lets the WAL grow for so long only.
+    /// Overrides the limit on WAL growth.
     #[cfg(test)]
     pub(super) fn bound_wal(&mut self, bytes: u64) {
         self.grows_max = bytes;

@@ -1,8 +1,8 @@
-//! A copy that comes from another server, chunk by chunk.
+//! Receives a copy from a donor, chunk by chunk.
 //!
-//! What has come is gone on with after a failure, and found by reading it. So nothing may lie there of which
-//! a sync has failed: it can be read for as long as the system has it in memory, and no later sync speaks
-//! of it again. Whoever is told removes it before anything else is done.
+//! An interrupted transfer resumes by hashing the partial file. That file must therefore be deleted
+//! as soon as a sync of it fails: the lost data stays readable in the page cache, and later syncs
+//! do not report the error again.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt as _;
@@ -18,11 +18,11 @@ use quorate_core::{Generation, LogId};
 use super::{FILE, Files, INCOMING, make_dir, remove_dir, rename, room, sync};
 use crate::engine::{SqliteEngine, io_fault};
 
-/// So many bytes are written before the system is asked to bring them to the disk: the end has less
-/// to wait for then, and others who write to that disk are not held up by all of it at once.
+/// Bytes written between background syncs. This shortens the final sync and avoids stalling other
+/// writers on the disk.
 const FLUSH_BYTES: u64 = 8 * 1024 * 1024;
 
-/// A file on its way.
+/// A file that is being received.
 #[derive(Debug)]
 pub struct Incoming {
     files: Files,
@@ -34,7 +34,7 @@ pub struct Incoming {
     flusher: Flusher,
 }
 
-/// Brings a file to the disk while it is written.
+/// A background thread that syncs a file while it is being written.
 #[derive(Debug)]
 struct Flusher {
     due: Option<mpsc::SyncSender<()>>,
@@ -42,7 +42,7 @@ struct Flusher {
 }
 
 impl Flusher {
-    /// For `file`, which lies in `dir`.
+    /// Starts a flusher for `file` in directory `dir`.
     fn start(file: &File, dir: &Path) -> std::io::Result<Self> {
         let (file, dir) = (file.try_clone()?, dir.to_owned());
         let (due, asked) = mpsc::sync_channel(1);
@@ -52,35 +52,36 @@ impl Flusher {
             }
             Ok(())
         };
-        let thread = Builder::new().name("a copy is flushed".to_owned()).spawn(work)?;
+        let thread = Builder::new().name("snapshot-flush".to_owned()).spawn(work)?;
         Ok(Self { due: Some(due), thread: Some(thread) })
     }
 
     fn flush(&self) {
         if let Some(due) = &self.due {
-            // One that is still at it takes this with it, or the next one does.
+            // If a request is already queued, that sync covers this data too.
             let _ = due.try_send(());
         }
     }
 
-    /// Waits for what is under way. The system tells of a failure only once: whoever was told has to
-    /// pass it on, for the sync at the end may find everything well.
+    /// Waits for pending syncs. The caller must propagate an error, because the kernel reports it
+    /// only once and the final sync may succeed.
     fn end(&mut self) -> Result<(), Fault> {
         self.due = None;
-        let panicked = |_| Err(Fault::Io("the flushing thread has panicked".to_owned()));
+        let panicked = |_| Err(Fault::Io("the snapshot flush thread panicked".to_owned()));
         self.thread.take().map_or(Ok(()), |thread| thread.join().unwrap_or_else(panicked))
     }
 }
 
 impl Drop for Flusher {
-    /// A transfer is given up: whoever goes on with its file must not come before what is said of it.
+    /// Waits for pending syncs, so that a resumed transfer cannot reuse a file whose sync is about
+    /// to fail.
     fn drop(&mut self) {
-        // If that is a failure, the file is gone.
+        // On failure the file has already been deleted.
         let _ = self.end();
     }
 }
 
-/// Passes on what a sync has said of what lies in `dir`; after a failure nothing lies there.
+/// Returns the result of a sync, after deleting `dir` if it failed.
 fn synced(dir: &Path, said: Result<(), Fault>) -> Result<(), Fault> {
     if said.is_err() {
         remove_dir(dir)?;
@@ -89,10 +90,11 @@ fn synced(dir: &Path, said: Result<(), Fault>) -> Result<(), Fault> {
 }
 
 impl Incoming {
-    /// Goes on with what lies there, or begins. Also answers the hashes of the chunks that are there.
+    /// Starts or resumes receiving a copy. Also returns the hashes of the chunks that are already
+    /// present.
     ///
     /// # Errors
-    /// It cannot be read or written.
+    /// The file cannot be read or written.
     pub fn begin(
         files: &Files,
         log: LogId,
@@ -101,10 +103,10 @@ impl Incoming {
         Self::begin_in(files, log, files.shard(log).join(INCOMING), shape)
     }
 
-    /// As [`Incoming::begin`], for a file that is to be staged.
+    /// Like [`Incoming::begin`], for a restore file that is to be staged.
     ///
     /// # Errors
-    /// See there.
+    /// As for [`Incoming::begin`].
     pub fn begin_stage(
         files: &Files,
         log: LogId,
@@ -153,10 +155,10 @@ impl Incoming {
         Ok(known)
     }
 
-    /// Writes a chunk if it is what its hash says.
+    /// Verifies a chunk against its hash and writes it.
     ///
     /// # Errors
-    /// [`Fault::Corrupt`]: it is not. Others: it cannot be written.
+    /// [`Fault::Corrupt`] if the chunk is invalid, or another fault if it cannot be written.
     pub fn write(
         &mut self,
         at: u64,
@@ -170,16 +172,16 @@ impl Incoming {
             ChunkData::Packed(bytes) => {
                 let done = zstd::bulk::decompress(bytes, len as usize);
                 unpacked =
-                    done.map_err(|error| broken(&format!("it cannot be unpacked: {error}")))?;
+                    done.map_err(|error| broken(&format!("it cannot be decompressed: {error}")))?;
                 &unpacked
             }
             ChunkData::Same => return Err(broken("it has no content")),
         };
         if bytes.len() != len as usize || *blake3::hash(bytes).as_bytes() != hash {
-            return Err(broken("it is not what its hash says"));
+            return Err(broken("its length or hash does not match"));
         }
-        // Others write to the same disk: what there was room for at the beginning may be theirs. Whoever begins
-        // again makes room.
+        // Other writers may have used up the space since the transfer began. Archives are evicted
+        // only when the transfer is restarted.
         room::check(&self.dir, u64::from(len))?;
         self.file.write_all_at(bytes, at).map_err(|error| io_fault(&self.path, &error))?;
         self.unflushed += u64::from(len);
@@ -190,11 +192,12 @@ impl Incoming {
         Ok(())
     }
 
-    /// Makes the file durable, checks that it is a copy at this position, and gives it its place.
+    /// Syncs the file, checks that it is a copy at position `at`, and renames it to generation
+    /// `to`.
     ///
     /// # Errors
-    /// [`Fault::Corrupt`]: it is no such copy, and is gone. Others: what is durable of it stays to go on
-    /// with.
+    /// [`Fault::Corrupt`] if the check fails; the file is then deleted. After other faults, its
+    /// durable part is kept for resuming.
     pub fn finish(self, bytes: u64, at: Position, to: Generation) -> Result<(), Fault> {
         let Self { files, log, dir, path, file, mut flusher, .. } = self;
         flusher.end()?;
@@ -208,16 +211,17 @@ impl Incoming {
         checked?;
         synced(&dir, sync(&path).and_then(|()| sync(&dir)))?;
         let place = files.shard(log).join(to.to_string());
-        // It was never named, or it would be the live one, which this is to come after.
+        // Any existing directory was never recorded as live, since `to` follows the live
+        // generation.
         remove_dir(&place)?;
         rename(&dir, &place)?;
         sync(&files.shard(log))
     }
 
-    /// Makes the file durable, checks that it has the form of a copy, and keeps it as a stage.
+    /// Syncs the file, checks that it is a valid copy, and keeps it as `stage`.
     ///
     /// # Errors
-    /// It has not, and is gone; or it cannot be read or written.
+    /// The file is invalid, or it cannot be read or written.
     pub fn finish_stage(self, bytes: u64, stage: StageId) -> Result<(), Fault> {
         let Self { files, log, dir, path, file, mut flusher, .. } = self;
         flusher.end()?;
@@ -228,16 +232,18 @@ impl Incoming {
     }
 }
 
-/// Opens the file as a copy.
+/// Checks the file's length, and that it opens as a copy at position `at`.
 fn check(path: &std::path::Path, bytes: u64, at: Position) -> Result<(), Fault> {
     check_length(path, bytes)?;
     let mut engine = SqliteEngine::open(path)?;
-    // Whoever opens it as the live copy reads them first: if they are damaged, its donor is the wrong one.
+    // The shard reads the metadata first. If it is corrupt, fail now so that another donor is used.
     engine.notes()?;
     let position = engine.position();
     if position != at {
         let (is, should) = (position.index, at.index);
-        return Err(Fault::Corrupt(format!("it is at entry {is} instead of {should}")));
+        return Err(Fault::Corrupt(format!(
+            "the received copy is at entry {is}, expected {should}"
+        )));
     }
     Ok(())
 }
@@ -246,12 +252,14 @@ fn check_length(path: &std::path::Path, bytes: u64) -> Result<(), Fault> {
     let held = path.metadata().map_err(|error| io_fault(path, &error))?.len();
     match held == bytes {
         true => Ok(()),
-        false => Err(Fault::Corrupt(format!("it has {held} bytes instead of {bytes}"))),
+        false => {
+            Err(Fault::Corrupt(format!("the received file has {held} bytes, expected {bytes}")))
+        }
     }
 }
 
 fn broken(what: &str) -> Fault {
-    Fault::Corrupt(format!("a chunk that came is broken: {what}"))
+    Fault::Corrupt(format!("received an invalid chunk: {what}"))
 }
 
 #[cfg(test)]

@@ -1,22 +1,21 @@
-//! The files of copies: where they lie, how one is given to others, and how another takes its place.
+//! The files of shard copies: their layout on disk, snapshot transfer, replacement and archiving.
 //!
 //! ```text
-//! <data>/shards/<log>/<generation>/copy.sqlite   a copy; the store names the live one
-//!                     <generation>/name          what the shard is called in the backups
-//!                     incoming/copy.sqlite       what has come of another one; kept over a restart
-//!                     outgoing-<n>/copy.sqlite   a snapshot for others, or what of the live copy was copied
-//!                                                aside for them; removed at the next start
-//!                     upload-<n>/copy.sqlite     a file that was handed to the node; removed likewise
-//!                     staging-<stage>/           what has come of one that is to be staged; likewise
-//!                     staged-<stage>/copy.sqlite a file that waits for the entry that names it
-//! <data>/backup/databases/<database>/<time>-<shard>-<generation>/   what was live once; goes when there is no
-//!                                                                   room for a copy that comes
-//! <data>/backup/clusters/<time>-<node>/   all that the directory held as another node
+//! <data>/shards/<log>/<generation>/copy.sqlite   a copy; the log store records the live one
+//!                     <generation>/name          the shard's name in the backup directory
+//!                     incoming/copy.sqlite       a partly received copy; survives restarts
+//!                     outgoing-<n>/copy.sqlite   a snapshot being served; removed on startup
+//!                     upload-<n>/copy.sqlite     an uploaded restore file; removed on startup
+//!                     staging-<stage>/           a partly staged file; removed on startup
+//!                     staged-<stage>/copy.sqlite a staged file awaiting its restore entry
+//! <data>/backup/databases/<database>/<time>-<shard>-<generation>/
+//!                                                an archived copy; evicted if space runs out
+//! <data>/backup/clusters/<time>-<node>/          the files of a previous node identity
 //! ```
 //!
-//! A name that leads to a copy is durable before anything says that the copy is there: the file is
-//! synced, then its directory, then it is renamed to its generation, then that name is synced. Only
-//! then does the caller write the record, and only when that is durable is the old one put away.
+//! A copy's path is durable before anything refers to it. The file is synced, then its directory,
+//! then the directory is renamed to its generation and the parent is synced. Only then does the
+//! caller write the log record, and the old copy is archived only once that record is durable.
 
 mod archive;
 mod backup;
@@ -47,19 +46,19 @@ pub use staged::{UPLOAD_BYTES_MAX, UploadFile};
 
 use crate::engine::{SqliteEngine, io_fault};
 
-/// The database file in the directory of a copy.
+/// The name of the database file in a copy's directory.
 const FILE: &str = "copy.sqlite";
 const INCOMING: &str = "incoming";
 const OUTGOING: &str = "outgoing-";
 
-/// The files of all copies in a data directory.
+/// Access to the files of all copies in a data directory.
 #[derive(Clone, Debug)]
 pub struct Files {
     data: PathBuf,
 }
 
 impl Files {
-    /// Those of the data directory `data`.
+    /// Uses the data directory `data`.
     #[must_use]
     pub fn new(data: &Path) -> Self {
         Self { data: data.to_owned() }
@@ -69,18 +68,19 @@ impl Files {
         self.data.join("shards")
     }
 
-    /// Why no client may write: the node's logs need what room there is.
+    /// Returns a message if client writes must be refused to preserve disk space for the node's
+    /// logs.
     pub(crate) fn no_room_for_logs(&self) -> Option<String> {
         room::too_little(&self.data.join(crate::store::LOG))
     }
 
-    /// Whether what is written into `dir` takes room from the node's logs.
+    /// Whether `dir` is on the same file system as the node's logs.
     pub(crate) fn are_beside(&self, dir: &Path) -> bool {
         let disk = |path: &Path| path.metadata().map(|found| found.dev()).ok();
         disk(dir) == disk(&self.data.join(crate::store::LOG))
     }
 
-    /// Everything of one shard.
+    /// The directory of a shard.
     #[must_use]
     pub fn shard(&self, log: LogId) -> PathBuf {
         self.shards().join(log.0.to_string())
@@ -92,11 +92,11 @@ impl Files {
         self.shard(log).join(generation.to_string()).join(FILE)
     }
 
-    /// Makes an empty copy, durable with every name on the way to it. What lies there was never whole,
-    /// or its record would be there.
+    /// Creates an empty copy and syncs its whole path. Any existing files are replaced: they are
+    /// incomplete, or the generation would have been recorded.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The copy cannot be written.
     pub fn create(&self, log: LogId, generation: Generation) -> Result<SqliteEngine, Fault> {
         let path = self.copy(log, generation);
         let dir = self.shard(log).join(generation.to_string());
@@ -112,15 +112,15 @@ impl Files {
     /// Opens the live copy.
     ///
     /// # Errors
-    /// [`Fault::Missing`]: it is not there. Others: it cannot be read, or is damaged.
+    /// [`Fault::Missing`] if it does not exist, or another fault if it is unreadable or corrupt.
     pub fn open(&self, log: LogId, generation: Generation) -> Result<SqliteEngine, Fault> {
         SqliteEngine::open(&self.there(log, generation)?)
     }
 
-    /// As [`SqliteEngine::open_after_a_fault`].
+    /// Opens the live copy with [`SqliteEngine::open_after_a_fault`].
     ///
     /// # Errors
-    /// See there; it is missing.
+    /// As for that function, or [`Fault::Missing`].
     pub(crate) fn open_after_a_fault(
         &self,
         log: LogId,
@@ -134,12 +134,12 @@ impl Files {
         if exists(&path)? { Ok(path) } else { Err(Fault::Missing(path.display().to_string())) }
     }
 
-    /// Removes what only a running process needs: snapshots for others, files that were handed to it.
+    /// Removes the temporary files of a previous run, such as outgoing snapshots and uploads.
     ///
     /// # Errors
-    /// Something cannot be listed or removed.
+    /// A directory cannot be listed or removed.
     pub fn sweep(&self) -> Result<(), Fault> {
-        // Of a disk of its own the system, or a node before, may have other directories there.
+        // A dedicated disk may contain other directories, such as `lost+found`.
         let is_shard = |path: &PathBuf| name_of(path).parse::<u64>().is_ok();
         for shard in list(&self.shards())?.into_iter().filter(is_shard) {
             for path in list(&shard)? {
@@ -152,12 +152,12 @@ impl Files {
         Ok(())
     }
 
-    /// Puts away everything of a shard but the live copy: other generations go to the backups of
-    /// `name`, database and shard; what has been received goes, unless `receiving`. With no live copy
-    /// nothing stays.
+    /// Archives all of a shard's generations except `live` under `name` (database and shard), and
+    /// deletes any partly received copy unless `receiving`. If `live` is `None`, the shard's
+    /// directory is removed.
     ///
     /// # Errors
-    /// Something cannot be moved: it stays where it is.
+    /// A directory cannot be moved. It stays in place.
     pub fn tidy(
         &self,
         log: LogId,
@@ -183,7 +183,8 @@ impl Files {
             spare::note_name(&shard.join(live.to_string()), name);
         } else if exists(&shard)? {
             remove_dir(&shard)?;
-            // Its log goes next: what came back after a loss of power nobody would ever find.
+            // The log is deleted next, so a directory that reappeared after a power loss would be
+            // orphaned.
             sync(&self.shards())?;
         }
         Ok(())
@@ -194,7 +195,7 @@ fn name_of(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
-/// What is in a directory, in order; nothing if there is none.
+/// The sorted entries of a directory. Empty if it does not exist.
 fn list(dir: &Path) -> Result<Vec<PathBuf>, Fault> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
@@ -211,7 +212,8 @@ fn exists(path: &Path) -> Result<bool, Fault> {
     path.try_exists().map_err(|error| io_fault(path, &error))
 }
 
-/// What is in it is for the node's user alone: the directory above may have been there before, and open to all.
+/// Creates a directory that only the node's user can access, since the parent may be
+/// world-readable.
 fn make_dir(dir: &Path) -> Result<(), Fault> {
     let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
     made.map_err(|error| io_fault(dir, &error))
@@ -228,7 +230,7 @@ fn rename(from: &Path, to: &Path) -> Result<(), Fault> {
     std::fs::rename(from, to).map_err(|error| io_fault(from, &error))
 }
 
-/// Makes a file, or the names in a directory, durable.
+/// Syncs a file or directory.
 fn sync(path: &Path) -> Result<(), Fault> {
     File::open(path).and_then(|file| file.sync_all()).map_err(|error| io_fault(path, &error))
 }

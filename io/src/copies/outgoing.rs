@@ -1,4 +1,4 @@
-//! A snapshot of a copy, to be read by others.
+//! An immutable snapshot file that other servers read in chunks.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -12,10 +12,10 @@ use quorate_core::{Generation, LogId};
 use super::{FILE, Files, OUTGOING, make_dir, remove_dir, room};
 use crate::engine::{io_fault, snapshot_unsynced};
 
-/// The level of compression: the fastest that is worth it.
+/// The zstd compression level, chosen for speed.
 const LEVEL: i32 = 1;
 
-/// A snapshot, removed when it is dropped; or a file that was handed to this node.
+/// A snapshot file, which is deleted on drop, or an uploaded file, which is not.
 #[derive(Debug)]
 pub struct Outgoing {
     dir: Option<PathBuf>,
@@ -26,10 +26,10 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// Takes a snapshot of the live copy. Its writer goes on meanwhile.
+    /// Takes a snapshot of the live copy while writes continue.
     ///
     /// # Errors
-    /// It cannot be read, or the snapshot cannot be written.
+    /// The copy cannot be read, or the snapshot cannot be written.
     pub fn take(
         files: &Files,
         log: LogId,
@@ -43,7 +43,7 @@ impl Outgoing {
         let path = dir.join(FILE);
         let from = files.copy(log, live);
         let fits = room::check_for(&dir, &from);
-        // Others may be about to fill the disk as well.
+        // Keep checking, since other writers share the disk.
         let has_room = || room::missing(&dir, 0).is_ok_and(|missing| missing == 0);
         let taken = fits
             .and_then(|()| snapshot_unsynced(&from, &path, |_| has_room() && goes_on()))
@@ -56,17 +56,17 @@ impl Outgoing {
         match opened {
             Ok((at, file, bytes)) => Ok(Self { dir: Some(dir), path, file, at, bytes }),
             Err(fault) => {
-                // The fault is what counts; what stays is removed at the next start.
+                // Report the original fault. Leftovers are removed on the next startup.
                 let _ = remove_dir(&dir);
                 Err(fault)
             }
         }
     }
 
-    /// Opens a file that was handed to this node; it stays when this is dropped.
+    /// Opens an uploaded file. It is not deleted on drop.
     ///
     /// # Errors
-    /// It is not there any more, or cannot be read.
+    /// The file no longer exists or cannot be read.
     pub fn of_upload(files: &Files, log: LogId, upload: u64) -> Result<Self, Fault> {
         let path = files.upload(log, upload);
         let file = File::open(&path).map_err(|error| io_fault(&path, &error))?;
@@ -74,22 +74,22 @@ impl Outgoing {
         Ok(Self { dir: None, path, file, at: Position::default(), bytes })
     }
 
-    /// What it holds.
+    /// The log position of the content.
     #[must_use]
     pub fn position(&self) -> Position {
         self.at
     }
 
-    /// How long it is.
+    /// The size in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Reads a chunk; not its content if its hash is `known`.
+    /// Reads a chunk. Its content is omitted if its hash equals `known`.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// The read failed.
     pub fn read(
         &self,
         at: u64,
@@ -102,7 +102,7 @@ impl Outgoing {
         Ok(chunk(bytes, known, pack))
     }
 
-    /// Begins a file that is to become what is at this position; parts of it are added.
+    /// Creates an empty file for the content at position `at`. Fill it with [`Outgoing::add`].
     pub(super) fn begin(dir: PathBuf, at: Position) -> Result<Self, Fault> {
         remove_dir(&dir)?;
         make_dir(&dir)?;
@@ -113,7 +113,7 @@ impl Outgoing {
         Ok(Self { dir: Some(dir), path, file, at, bytes: 0 })
     }
 
-    /// Adds what comes next.
+    /// Appends the next part of the content.
     pub(super) fn add(&mut self, part: &[u8]) -> Result<(), Fault> {
         let written = self.file.write_all_at(part, self.bytes);
         written.map_err(|error| io_fault(&self.path, &error))?;
@@ -122,7 +122,7 @@ impl Outgoing {
     }
 }
 
-/// A chunk as it travels.
+/// Hashes a chunk and encodes it for transfer: omitted if `known`, compressed if that is smaller.
 pub(super) fn chunk(
     bytes: Vec<u8>,
     known: Option<ChunkHash>,
@@ -141,7 +141,7 @@ pub(super) fn chunk(
 
 impl Drop for Outgoing {
     fn drop(&mut self) {
-        // What stays is removed at the next start.
+        // Leftovers are removed on the next startup.
         let _ = self.dir.as_deref().map(remove_dir);
     }
 }

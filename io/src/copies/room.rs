@@ -1,8 +1,8 @@
-//! How much of a disk copies and files on their way may take.
+//! Disk space checks for copies and transfers.
 //!
-//! The logs of a node lie on the same disk as a rule. Without room for them the node stops, and with
-//! it all that it serves, so whatever is received, handed to the node or copied by it leaves some. Where a
-//! shard waits for a copy, what was put away makes room for it: see [`super::spare`].
+//! A node's logs are usually on the same disk, and the node stops if it cannot write them.
+//! Received, uploaded and duplicated files must therefore leave a reserve free. If a shard needs
+//! space for a copy, archived copies are evicted; see [`super::spare`].
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
@@ -16,14 +16,14 @@ use rustix::io::retry_on_intr;
 
 use crate::engine::io_fault;
 
-/// So large a part of the disk is left to others, up to a bound.
+/// The reserve is this fraction (1/n) of the disk, up to [`LEFT_BYTES_MAX`].
 const LEFT_PART: u64 = 16;
 const LEFT_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// How long the room of removed files is waited for.
+/// How long to wait for the space of deleted files to become free.
 pub(super) const FREED_WITHIN: Duration = Duration::from_secs(5);
 
-/// How many bytes of the file system of `dir` are free, and how many of them are to be left.
+/// The free bytes on the file system of `dir`, and the size of its reserve.
 fn free_and_left(dir: &Path) -> Result<(u64, u64), Fault> {
     let disk = rustix::fs::statvfs(dir).map_err(|error| io_fault(dir, &error.into()))?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);
@@ -33,32 +33,32 @@ fn free_and_left(dir: &Path) -> Result<(u64, u64), Fault> {
     Ok((free, left))
 }
 
-/// How many bytes the file system of `dir` lacks to have room for `bytes` more and some left then.
+/// How many more free bytes the file system of `dir` needs to hold `bytes` plus the reserve.
 ///
 /// # Errors
-/// [`Fault::Io`]: it cannot be asked.
+/// [`Fault::Io`] if the free space cannot be determined.
 pub(super) fn missing(dir: &Path, bytes: u64) -> Result<u64, Fault> {
     let (free, left) = free_and_left(dir)?;
     Ok(bytes.saturating_add(left).saturating_sub(free))
 }
 
-/// Why nothing should be written that goes to the logs in `dir`: hardly any room is left for them. `None`: there
-/// is some, or it cannot be asked.
+/// Returns a message if the free space for the logs in `dir` is below the reserve. `None` if it is
+/// sufficient or unknown.
 pub(super) fn too_little(dir: &Path) -> Option<String> {
     let (free, left) = free_and_left(dir).ok().filter(|(free, left)| free < left)?;
     Some(format!(
-        "the disk of this server is nearly full: {} MB are free, and {} MB stay free for its logs, without \
-         which it would stop. Make room on it ({})",
+        "the disk of this server is nearly full: {} MB are free, and {} MB are reserved for its \
+         logs, without which it would stop. Free up space in {}",
         free / 1_000_000,
         left.div_ceil(1_000_000),
         dir.display()
     ))
 }
 
-/// Makes sure that the file system of `dir` has room for `bytes` more, and some is left then.
+/// Checks that the file system of `dir` can hold `bytes` more and keep its reserve.
 ///
 /// # Errors
-/// [`Fault::Full`], with what is missing. [`Fault::Io`]: it cannot be asked.
+/// [`Fault::Full`] with the shortfall, or [`Fault::Io`] if the free space cannot be determined.
 pub(super) fn check(dir: &Path, bytes: u64) -> Result<(), Fault> {
     let (free, left) = free_and_left(dir)?;
     let needed = bytes.saturating_add(left);
@@ -67,8 +67,8 @@ pub(super) fn check(dir: &Path, bytes: u64) -> Result<(), Fault> {
     }
     let missing = (needed - free).div_ceil(1_000_000);
     Err(Fault::Full(format!(
-        "{}: No space left for the copy: it lacks {} MB, {} MB are free, of which {} MB stay free \
-         for the logs: free {missing} MB",
+        "{}: No space left for the copy: it needs {} MB, and {} MB are free, of which {} MB are \
+         reserved for the logs; free {missing} MB",
         dir.display(),
         bytes.div_ceil(1_000_000),
         free / 1_000_000,
@@ -76,14 +76,15 @@ pub(super) fn check(dir: &Path, bytes: u64) -> Result<(), Fault> {
     )))
 }
 
-/// Sets room for so many bytes aside for an empty file. Answers whether that was possible: not every file system can.
-/// There must be so much: what fails half-way has taken all that there was for a moment.
+/// Preallocates `bytes` for an empty file, and returns false if the file system does not support
+/// that. Check the free space first: an allocation that fails halfway briefly fills the disk.
 ///
 /// # Errors
-/// The file is of no use.
+/// The file cannot be inspected or truncated.
 pub(super) fn set_aside(file: &File, bytes: u64) -> std::io::Result<bool> {
     if bytes > 0 {
-        // What it has done counts, whatever it says: some take the length alone, and answer that all is well.
+        // Check the allocated blocks instead of the result: some file systems only set the length
+        // and report success.
         let _ = retry_on_intr(|| fallocate(file, FallocateFlags::empty(), 0, bytes));
     }
     let has_room = file.metadata()?.blocks().saturating_mul(512) >= bytes;
@@ -93,8 +94,8 @@ pub(super) fn set_aside(file: &File, bytes: u64) -> std::io::Result<bool> {
     Ok(has_room)
 }
 
-/// Waits until the file system of `dir` counts the room of removed files as free, so that no more than `missing` is
-/// lacking for `bytes`: some free it in the background. Answers whether it does.
+/// Waits until the shortfall for `bytes` is at most `missing`, because some file systems free
+/// deleted files in the background. Returns false on timeout.
 pub(super) fn comes(dir: &Path, bytes: u64, missing: u64) -> Result<bool, Fault> {
     let until = Instant::now() + FREED_WITHIN;
     loop {
@@ -106,16 +107,16 @@ pub(super) fn comes(dir: &Path, bytes: u64, missing: u64) -> Result<bool, Fault>
     }
 }
 
-/// As [`check`], for a copy of the file `of`. That it is not there, whoever copies it finds out.
+/// Like [`check`], for a duplicate of the file `of`. A missing file counts as empty.
 ///
 /// # Errors
-/// See there.
+/// As for [`check`].
 pub(super) fn check_for(dir: &Path, of: &Path) -> Result<(), Fault> {
     check(dir, of.metadata().map_or(0, |held| held.len()))
 }
 
 #[cfg(test)]
 thread_local! {
-    /// How many bytes are free, if a test says so.
+    /// Overrides the free space in tests.
     pub(super) static FREE: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
 }

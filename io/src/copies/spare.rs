@@ -1,11 +1,11 @@
-//! Copies that were put away, and that go when there is no room for one that comes.
+//! Evicts archived copies when there is not enough disk space for a new copy.
 //!
-//! They are kept for people who want to look back. But a shard whose copy finds no room has one server less to
-//! rely on, for as long as nobody clears the disk.
+//! Archives are kept only for operators to inspect. A shard whose new copy does not fit has reduced
+//! redundancy until space is freed, which matters more.
 //!
-//! The last that was put away of a shard may be all that there is of it. So it goes only for a copy of that very
-//! shard, beside the one in its place, or if the shard was gone from here when it was put away. What the directory
-//! held as another node never goes, nor what is just being put away.
+//! A shard's newest archive may be its only remaining data. It is evicted only to make space for
+//! the same shard while that has a live copy, or if the shard had been removed from this server.
+//! The files of previous node identities and unfinished archives are never evicted.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -23,85 +23,88 @@ use super::backup::{is_unfinished, safe, shard_of};
 use super::{FILE, Files, exists, list, name_of, remove_dir, room};
 use crate::engine::io_fault;
 
-/// In the directory of a copy: what its shard is called in the backups. Whatever else it holds fits none.
+/// A file in a copy's directory that holds the shard's name in the backup directory.
 const NAME: &str = "name";
-/// In the directory of a copy: it was put away because the shard is gone from here.
+/// A marker file in a copy's directory: it was archived because the shard was removed from this
+/// server.
 pub(super) const GONE: &str = "gone";
 
-/// Whoever makes room is alone: two would count on the same copies. Holds when copies were last removed in vain.
+/// Serializes evictions, so that two do not count on the same archives. Holds the time of the last
+/// eviction that freed no space.
 static MAKES_ROOM: Mutex<Option<Instant>> = Mutex::new(None);
 
-/// For so long no more copies are removed after that: the next ones would go for nothing as well.
+/// How long eviction is suspended after it freed no space, since further evictions would not
+/// either.
 const IN_VAIN: Duration = Duration::from_secs(600);
 
-/// Where the file system sets no room aside for a file, it is looked for after so many bytes.
+/// Bytes copied between free space checks if preallocation is unsupported.
 const PART: u64 = 16 * 1024 * 1024;
 
-/// One that may go.
+/// An archive that may be evicted.
 pub(super) struct Spare {
     path: PathBuf,
     bytes: u64,
 }
 
-/// What a shard is called in the backups.
+/// A shard's name in the backup directory.
 pub(super) fn backup_name((database, shard): &(String, String)) -> String {
     format!("{}/{}", safe(database), safe(shard))
 }
 
-/// Says in the directory of a live copy what its shard is called.
+/// Records the shard's name in the directory of its live copy.
 pub(super) fn note_name(copy: &Path, name: &(String, String)) {
     let (path, name) = (copy.join(NAME), backup_name(name));
     if std::fs::read_to_string(&path).is_ok_and(|held| held == name) {
         return;
     }
-    // Without it less may go.
+    // A failure only means that fewer archives can be evicted.
     if let Err(error) = std::fs::write(&path, name) {
-        warn!(path = %path.display(), %error, "the name of a shard cannot be noted");
+        warn!(path = %path.display(), %error, "cannot write the shard name file");
     }
 }
 
-/// Says in the directory of a copy that is put away next that its shard is gone from here.
+/// Marks a copy that is about to be archived as belonging to a removed shard.
 pub(super) fn note_gone(copy: &Path) {
     let path = copy.join(GONE);
-    // Without it this copy may stay for longer.
+    // A failure only means that this archive may be kept longer.
     if let Err(error) = std::fs::write(&path, "") {
-        warn!(path = %path.display(), %error, "it cannot be noted that a shard is gone");
+        warn!(path = %path.display(), %error, "cannot write the marker file for a removed shard");
     }
 }
 
 impl Files {
-    /// Makes sure that the file system of `dir` has room for `bytes` more of this shard. If it has not, copies that
-    /// were put away are removed, one after the other: the oldest first, and those of this shard before others.
-    /// None is removed in vain.
+    /// Ensures that the file system of `dir` has space for `bytes` more of this shard, evicting
+    /// archives if necessary: this shard's first, then the oldest. Evicts nothing unless that would
+    /// free enough.
     ///
     /// # Errors
-    /// [`Fault::Full`], with what is missing. [`Fault::Io`]: something cannot be read or removed.
+    /// [`Fault::Full`] with the shortfall, or [`Fault::Io`] if a file cannot be read or removed.
     pub(super) fn make_room(&self, log: LogId, dir: &Path, bytes: u64) -> Result<(), Fault> {
         make_room(&self.data, self.name_in_place(log)?.as_deref(), dir, bytes)
     }
 
-    /// As [`copy`], for this shard.
+    /// Calls [`copy`] for this shard.
     ///
     /// # Errors
-    /// See there.
+    /// As for [`copy`].
     pub(super) fn copy_file(&self, log: LogId, from: &Path, to: &Path) -> Result<(), Fault> {
         copy(&self.data, self.name_in_place(log)?.as_deref(), from, to)
     }
 
-    /// As [`Files::make_room`], for a copy of the file `of`. That it is not there, whoever copies it finds out.
+    /// Like [`Files::make_room`], for a duplicate of the file `of`. A missing file counts as empty.
     ///
     /// # Errors
-    /// See there.
+    /// As for [`Files::make_room`].
     pub(super) fn make_room_for(&self, log: LogId, dir: &Path, of: &Path) -> Result<(), Fault> {
         self.make_room(log, dir, of.metadata().map_or(0, |held| held.len()))
     }
 
-    /// Whether there is room in the data directory, or [`Files::make_room`] would make it.
+    /// Checks that `bytes` fit in the data directory, or would fit after eviction. Evicts nothing.
     ///
     /// # Errors
-    /// See there.
+    /// As for [`Files::make_room`].
     pub(super) fn could_make_room(&self, bytes: u64) -> Result<(), Fault> {
-        // They may have a disk of their own.
+        // The shards directory may be on a separate disk.
         let shards = self.shards();
         let to = if exists(&shards)? { &shards } else { &self.data };
         let missing = room::missing(to, bytes)?;
@@ -111,11 +114,12 @@ impl Files {
         }
     }
 
-    /// Removes copies that were put away, the oldest first, while the logs have not the room that is left to them.
-    /// Those of dropped databases add up, on all servers alike, and a node that cannot write its log stops.
+    /// Evicts the oldest archives until the logs' disk space reserve is restored. Archives of
+    /// dropped databases accumulate on all servers alike, and a node that cannot write its log
+    /// stops.
     ///
     /// # Errors
-    /// [`Fault::Io`]: something cannot be read or removed.
+    /// [`Fault::Io`] if a file cannot be read or removed.
     pub(crate) fn leave_room(&self) -> Result<(), Fault> {
         let data = &self.data;
         if room::missing(data, 0)? == 0 {
@@ -125,11 +129,11 @@ impl Files {
         if room::missing(data, 0)? == 0 {
             return Ok(());
         }
-        let why = "the disk was almost full, and the logs need room";
+        let why = "the disk is almost full and the logs need space";
         remove(&mut alone, spare(data, None, data)?, (data, 0), why)
     }
 
-    /// What a shard is called in the backups, if one of its copies lies in its place.
+    /// The shard's name in the backup directory, if it has a copy in the shards directory.
     fn name_in_place(&self, log: LogId) -> Result<Option<String>, Fault> {
         for path in list(&self.shard(log))? {
             if name_of(&path).parse::<u64>().is_ok()
@@ -143,7 +147,7 @@ impl Files {
     }
 }
 
-/// As [`Files::make_room`], for the shard that is called `own` in the backups and has a copy in its place.
+/// Like [`Files::make_room`], for the shard with a live copy whose backup name is `own`.
 pub(super) fn make_room(
     data: &Path,
     own: Option<&str>,
@@ -172,16 +176,17 @@ fn make_room_alone(
     }
     let spare = spare(data, own, dir)?;
     if total(&spare) >= missing {
-        remove(in_vain, spare, (dir, bytes), "there was no room for a new one")?;
+        remove(in_vain, spare, (dir, bytes), "not enough disk space for a new copy")?;
     }
     room::check(dir, bytes)
 }
 
-/// Copies the file `from` into the new file `to`, with [`make_room`] for it. A large one takes minutes, in which others write
-/// to the same disk: so it has its room from the beginning, if the file system can do that. It is not made durable.
+/// Copies `from` to the new file `to`, evicting archives as in [`make_room`]. The space is
+/// preallocated if possible, because other writers share the disk during a long copy. Does not sync
+/// the file.
 ///
 /// # Errors
-/// See there; one of them cannot be read or written, or `to` exists.
+/// As for [`make_room`]; or a read or write failed, or `to` exists.
 pub(super) fn copy(data: &Path, own: Option<&str>, from: &Path, to: &Path) -> Result<(), Fault> {
     let unread = |error| io_fault(from, &error);
     let unwritten = |error| io_fault(to, &error);
@@ -204,11 +209,11 @@ pub(super) fn copy(data: &Path, own: Option<&str>, from: &Path, to: &Path) -> Re
             part => copied += part,
         }
     }
-    // The other may be shorter by now.
+    // The source may have shrunk since the space was preallocated.
     target.set_len(copied).map_err(unwritten)
 }
 
-/// Removes one after the other until there is room for so many bytes in a directory.
+/// Deletes archives in order until `dir` has space for `bytes`.
 fn remove(
     in_vain: &mut Option<Instant>,
     spare: Vec<Spare>,
@@ -220,7 +225,7 @@ fn remove(
     }
     let missing = room::missing(dir, bytes)?;
     let mut freed = 0;
-    // The system may take a while to count what is free: it is not asked again in between.
+    // Track the freed bytes here, since the file system may be slow to report them.
     for Spare { path, bytes } in spare {
         if freed >= missing {
             break;
@@ -229,15 +234,15 @@ fn remove(
         freed += bytes;
         #[cfg(test)]
         room::FREE.set(room::FREE.get().map(|free| free + bytes));
-        warn!(path = %path.display(), bytes, "an old copy is removed: {why}");
+        warn!(path = %path.display(), bytes, reason = why, "evicted an archived copy");
     }
-    // Others may have taken some of it meanwhile.
+    // Expect only half of the freed space, since other writers may have used some.
     if freed > 0 && !room::comes(dir, bytes, missing.saturating_sub(freed / 2))? {
         *in_vain = Some(Instant::now());
         let minutes = IN_VAIN.as_secs() / 60;
         warn!(
-            "the old copies that were removed have freed no room: a program has them open, or a snapshot of \
-             the disk holds them. No other is removed for {minutes} minutes"
+            "evicting archived copies freed no disk space (a process has them open, or a file \
+             system snapshot holds them); eviction is suspended for {minutes} minutes"
         );
     }
     Ok(())
@@ -247,7 +252,7 @@ fn total(spare: &[Spare]) -> u64 {
     spare.iter().map(|one| one.bytes).sum()
 }
 
-/// What may go for a copy of the shard `own` in `dir`, in the order in which it goes.
+/// The archives that may be evicted for a copy of shard `own` in `dir`, in eviction order.
 pub(super) fn spare(data: &Path, own: Option<&str>, dir: &Path) -> Result<Vec<Spare>, Fault> {
     let disk = device(dir)?;
     let mut found = Vec::new();
@@ -272,9 +277,9 @@ pub(super) fn spare(data: &Path, own: Option<&str>, dir: &Path) -> Result<Vec<Sp
                     let one = Spare { path: path.clone(), bytes: bytes_in(path)? };
                     found.push((!is_own, name_of(path).to_owned(), one));
                 }
-                // On another disk its room is of no use.
+                // An archive on another disk would not free useful space.
                 Ok(_) => {}
-                // Whoever puts a copy away removes older ones.
+                // A concurrent archiving has pruned it.
                 Err(_) if !exists(path)? => {}
                 Err(fault) => return Err(fault),
             }
@@ -284,7 +289,8 @@ pub(super) fn spare(data: &Path, own: Option<&str>, dir: &Path) -> Result<Vec<Sp
     Ok(found.into_iter().map(|(.., spare)| spare).collect())
 }
 
-/// Whether a name begins with a time as `utc` writes it: what else lies there is somebody's own.
+/// Whether a name starts with a timestamp in the format of `utc`. Other entries belong to the
+/// operator.
 fn is_dated(name: &str) -> bool {
     let time = name.split_once('-').map_or("", |(time, _)| time).as_bytes();
     let fits = |(at, byte): (usize, &u8)| match at {
@@ -299,14 +305,14 @@ fn device(path: &Path) -> Result<u64, Fault> {
     path.metadata().map(|held| held.dev()).map_err(|error| io_fault(path, &error))
 }
 
-/// How much comes back with the directory of a copy. A file that has another name stays.
+/// The bytes that deleting a directory would free. Files with other hard links do not count.
 fn bytes_in(dir: &Path) -> Result<u64, Fault> {
     let mut bytes = 0;
     for path in list(dir)? {
         match path.symlink_metadata() {
             Ok(held) if held.nlink() == 1 => bytes += held.len(),
             Ok(_) => {}
-            // Somebody is removing it.
+            // It is being deleted concurrently.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => return Err(io_fault(&path, &error)),
         }

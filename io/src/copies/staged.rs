@@ -1,4 +1,4 @@
-//! Files that are to become the content of a shard: handed to this node, staged, put in their place.
+//! The files of a restore: uploaded to this node, staged, and finally installed as a generation.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -14,34 +14,34 @@ use quorate_core::{Generation, LogId, Term};
 use super::{FILE, Files, exists, list, make_dir, name_of, remove_dir, rename, room, sync};
 use crate::engine::{NotAdopted, adopt, check_adopted, io_fault, put_position};
 
-/// A file as it was handed to this node; gone with the next start.
+/// The prefix of an uploaded file's directory. Removed on startup.
 pub(super) const UPLOAD: &str = "upload-";
-/// What has come of a file that is to be staged; gone with the next start.
+/// The prefix of a partly staged file's directory. Removed on startup.
 pub(super) const STAGING: &str = "staging-";
 const STAGED: &str = "staged-";
-/// A staged file on its way to its place; gone with the next start.
+/// The prefix of a directory that is being installed as a generation. Removed on startup.
 pub(super) const PLACING: &str = "placing-";
 
-/// The longest file that is taken.
+/// The maximum size of an upload.
 pub const UPLOAD_BYTES_MAX: u64 = 1 << 40;
 
-/// A file that is handed to this node, to be the content of a shard; removed when it is dropped.
+/// A file that is being uploaded to this node for a restore. Deleted on drop.
 #[derive(Debug)]
 pub struct UploadFile {
     number: u64,
     dir: PathBuf,
     path: PathBuf,
-    /// Until it is dropped.
+    /// `None` only during drop.
     file: Option<File>,
     bytes: u64,
     foreign_keys: bool,
 }
 
 impl UploadFile {
-    /// An empty one. The number must not have been used before.
+    /// Creates an empty upload. `number` must not have been used before.
     ///
     /// # Errors
-    /// It cannot be made.
+    /// The file cannot be created.
     pub fn begin(files: &Files, log: LogId, number: u64) -> Result<Self, Fault> {
         let dir = files.shard(log).join(format!("{UPLOAD}{number}"));
         remove_dir(&dir)?;
@@ -59,27 +59,28 @@ impl UploadFile {
         self
     }
 
-    /// What it is called.
+    /// The upload's number on this node.
     #[must_use]
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// How long it is.
+    /// The bytes received so far.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The next part of it. What has come goes at once if that fails: whoever hands it over may go
-    /// on for long, and others need the room.
+    /// Appends the next part. On failure the file is deleted immediately to free its space, since
+    /// the client may keep sending for a long time.
     ///
     /// # Errors
-    /// It cannot be written, does not fit, or is longer than [`UPLOAD_BYTES_MAX`].
+    /// The write failed, the disk is full, or the file exceeds [`UPLOAD_BYTES_MAX`].
     pub fn write(&mut self, part: &[u8]) -> Result<(), Fault> {
         let written = self.try_write(part);
         if written.is_err() {
-            // The fault is what counts. As long as it is open a file without a name takes its room.
+            // Best effort. Truncate first, because an unlinked file keeps its space while it is
+            // open.
             let _ = self.file().map(|file| file.set_len(0));
             let _ = remove_dir(&self.dir);
         }
@@ -90,10 +91,10 @@ impl UploadFile {
         self.bytes += part.len() as u64;
         if self.bytes > UPLOAD_BYTES_MAX {
             return Err(Fault::Full(format!(
-                "no file may have more than {UPLOAD_BYTES_MAX} bytes"
+                "the uploaded file exceeds the limit of {UPLOAD_BYTES_MAX} bytes"
             )));
         }
-        // Nothing that was put away goes for it: that may be what is being handed over.
+        // Do not evict archives here: one of them may be the source of this upload.
         room::check(&self.dir, part.len() as u64)?;
         self.file()?.write_all(part).map_err(|error| io_fault(&self.path, &error))
     }
@@ -102,7 +103,7 @@ impl UploadFile {
         self.file.as_ref().ok_or_else(|| Fault::Io("the file is closed".into()))
     }
 
-    /// All has come: it is checked, and brought into the form of a copy.
+    /// Validates the completed upload and converts it into a copy.
     ///
     /// # Errors
     /// [`NotAdopted`].
@@ -116,11 +117,11 @@ impl UploadFile {
 
 impl Drop for UploadFile {
     fn drop(&mut self) {
-        // What stays is removed at the next start.
+        // Leftovers are removed on the next startup.
         let _ = remove_dir(&self.dir);
-        // Only now the system frees its room, which may take seconds, and this may be the thread of the node.
+        // Closing frees the space, which can take seconds and must not block the node's thread.
         let file = self.file.take();
-        let _ = Builder::new().name("a file is freed".to_owned()).spawn(move || drop(file));
+        let _ = Builder::new().name("upload-close".to_owned()).spawn(move || drop(file));
     }
 }
 
@@ -138,10 +139,10 @@ impl Files {
         self.shard(log).join(format!("{STAGED}{stage}"))
     }
 
-    /// Stages a file that was handed to this node, durably.
+    /// Durably stages a file that was uploaded to this node.
     ///
     /// # Errors
-    /// It is not there, is no copy, or cannot be copied.
+    /// The upload is missing, is not a valid copy, or cannot be copied.
     pub fn stage_own(&self, log: LogId, stage: StageId, upload: u64) -> Result<(), Fault> {
         let (from, dir) = (self.upload(log, upload), self.staging(log, stage));
         remove_dir(&dir)?;
@@ -149,21 +150,21 @@ impl Files {
         let to = dir.join(FILE);
         let copied = self.copy_file(log, &from, &to).and_then(|()| sync(&to));
         if copied.is_err() {
-            // The fault is what counts; what stays is removed at the next start.
+            // Report the original fault. Leftovers are removed on the next startup.
             let _ = remove_dir(&dir);
         }
         copied?;
         self.keep_stage(log, stage)
     }
 
-    /// What lies in the directory of a stage that was to come is whole: it is checked, and kept.
+    /// Validates the complete file in the staging directory and marks it as staged.
     pub(super) fn keep_stage(&self, log: LogId, stage: StageId) -> Result<(), Fault> {
         let (dir, to) = (self.staging(log, stage), self.staged(log, stage));
         if let Err(fault) = check_adopted(&dir.join(FILE)).and_then(|()| sync(&dir)) {
             remove_dir(&dir)?;
             return Err(fault);
         }
-        // One that is there already has been reported: it stays.
+        // An existing stage has already been reported as durable, so keep that one.
         if exists(&to)? {
             remove_dir(&dir)?
         } else {
@@ -172,12 +173,12 @@ impl Files {
         sync(&self.shard(log))
     }
 
-    /// Gives a staged file its position and what it remembers, and its place as a generation, durably. The stage stays. May be
-    /// done again.
+    /// Writes the position and metadata records into a staged file, and durably installs it as
+    /// generation `to`. The stage is kept. Idempotent.
     ///
     /// # Errors
-    /// [`Fault::Missing`]: there is no such stage. [`Fault::Corrupt`]: it is no copy. Others: it cannot
-    /// be written, and is where it was.
+    /// [`Fault::Missing`] if the stage does not exist, [`Fault::Corrupt`] if it is not a copy, or
+    /// another fault if a write fails, in which case the stage is still in place.
     pub fn place(
         &self,
         log: LogId,
@@ -194,11 +195,12 @@ impl Files {
         let (made, place) = (shard.join(format!("{PLACING}{to}")), shard.join(to.to_string()));
         remove_dir(&made)?;
         make_dir(&made)?;
-        // It was never named, or it would be the live one, which this is to come after.
+        // Any existing directory was never recorded as live, since `to` follows the live
+        // generation.
         remove_dir(&place)?;
         let linked = self.put_link(log, &path, &made.join(FILE));
         if linked.is_err() {
-            // The fault is what counts; what stays is removed by the next attempt.
+            // Report the original fault. The next attempt removes any leftovers.
             let _ = remove_dir(&made);
         }
         linked?;
@@ -208,10 +210,10 @@ impl Files {
         sync(&shard)
     }
 
-    /// Removes staged files.
+    /// Removes the staged files that `which` selects.
     ///
     /// # Errors
-    /// One of them cannot be removed.
+    /// A directory cannot be removed.
     pub fn unstage(&self, log: LogId, which: Unneeded) -> Result<(), Fault> {
         for path in list(&self.shard(log))? {
             let name = name_of(&path);
@@ -224,8 +226,8 @@ impl Files {
         Ok(())
     }
 
-    /// One file under two names costs nothing, but the second must not be written while a third name leads
-    /// there: what an earlier attempt has left may have been put into the backups.
+    /// Hard-links `from` to `to`, or copies it if it already has another link. That link may be an
+    /// earlier attempt that was archived, and must not change when the new copy is written.
     fn put_link(&self, log: LogId, from: &Path, to: &Path) -> Result<(), Fault> {
         let names = from.metadata().map_err(|error| io_fault(from, &error))?.nlink();
         if names == 1 && std::fs::hard_link(from, to).is_ok() {

@@ -1,4 +1,4 @@
-//! Copies as files: what is given is what is taken, and nothing is lost on the way.
+//! Snapshot transfer and archiving of copy files.
 
 use std::path::PathBuf;
 
@@ -25,7 +25,7 @@ fn name() -> (String, String) {
     ("demo".to_owned(), "main".to_owned())
 }
 
-/// A server's files with a copy of some hundred pages.
+/// A server's files with one copy.
 struct Server {
     dir: TempDir,
     files: Files,
@@ -61,7 +61,7 @@ impl Server {
 
     fn give(&self) -> (Given, FileShape) {
         let given = Given::hold(&self.files, LOG, LIVE, 1, Spares::Go, || true).unwrap();
-        assert!(given.holds(), "nobody else uses the copy");
+        assert!(given.holds(), "the copy is pinned, since it has no other readers");
         let shape = FileShape { bytes: given.bytes(), chunk: CHUNK };
         (given, shape)
     }
@@ -71,7 +71,7 @@ impl Server {
     }
 }
 
-/// Fetches chunks `from..to`; how many were known already.
+/// Transfers `chunks`, and returns how many of them the receiver already had.
 fn fetch(
     (given, shape): (&Given, FileShape),
     (taken, known): (&mut Incoming, &[ChunkHash]),
@@ -96,20 +96,20 @@ fn hash(engine: &mut SqliteEngine) -> ContentHash {
 }
 
 #[test]
-fn what_is_given_is_taken_whole_and_the_old_copy_is_put_away_afterwards() {
+fn transfer_reproduces_the_copy_and_the_old_one_is_archived() {
     for pack in [false, true] {
         let (mut donor, mut taker) = (Server::new(), Server::new());
         donor.fill(2, 300);
         taker.fill(2, 10);
         let (given, shape) = donor.give();
         assert!(shape.chunks() > 70);
-        // The donor goes on; what is given does not change.
+        // The donor keeps writing, which does not affect the transferred content.
         donor.fill(3, 10);
         let (mut taken, known) = Incoming::begin(&taker.files, LOG, shape).unwrap();
         assert!(known.is_empty());
         fetch((&given, shape), (&mut taken, &known), 0..shape.chunks(), pack);
         taken.finish(shape.bytes, at(2), Generation(2)).unwrap();
-        // Both are there until the caller says which is live.
+        // Both generations exist until the caller declares one live.
         assert!(taker.path("1").exists() && taker.path("2").exists());
         assert!(!taker.path("incoming").exists());
         let mut copy = taker.files.open(LOG, Generation(2)).unwrap();
@@ -126,7 +126,7 @@ fn what_is_given_is_taken_whole_and_the_old_copy_is_put_away_afterwards() {
         assert!(kept.display().to_string().ends_with("-main-1"), "{kept:?}");
         let mut old = SqliteEngine::open(&kept.join("copy.sqlite")).unwrap();
         assert_eq!(hash(&mut old), hash(&mut taker.engine));
-        // It goes on as any copy does.
+        // The received copy is writable.
         let batch = [Transaction { statements: vec![Statement::new("DELETE FROM t")] }];
         copy.execute(&batch, &SqlLimits::default()).unwrap();
         copy.commit(at(4), &[]).unwrap();
@@ -134,14 +134,14 @@ fn what_is_given_is_taken_whole_and_the_old_copy_is_put_away_afterwards() {
 }
 
 #[test]
-fn what_has_come_is_kept_and_not_fetched_again_even_from_another_donor() {
+fn partial_transfer_resumes_from_a_newer_snapshot() {
     let (mut donor, taker) = (Server::new(), Server::new());
     donor.fill(2, 300);
     let (given, shape) = donor.give();
     let (mut taken, known) = Incoming::begin(&taker.files, LOG, shape).unwrap();
     fetch((&given, shape), (&mut taken, &known), 0..50, false);
     drop((taken, given));
-    // Rows are added behind: the pages before them are the same, but for the first, and few others.
+    // Appending rows leaves the earlier pages unchanged, except for the first and a few others.
     donor.fill(3, 20);
     let (given, shape) = donor.give();
     let (mut taken, known) = Incoming::begin(&taker.files, LOG, shape).unwrap();
@@ -154,7 +154,7 @@ fn what_has_come_is_kept_and_not_fetched_again_even_from_another_donor() {
 }
 
 #[test]
-fn a_copy_whose_wal_has_grown_for_long_is_copied_aside_and_let_go() {
+fn pinned_copy_is_spilled_when_its_wal_grows() {
     let (mut donor, taker) = (Server::new(), Server::new());
     for index in 2..6 {
         donor.fill(index, 3000);
@@ -164,12 +164,12 @@ fn a_copy_whose_wal_has_grown_for_long_is_copied_aside_and_let_go() {
     assert!(!given.tend().unwrap() && given.holds(), "nothing was written yet");
     let (mut taken, known) = Incoming::begin(&taker.files, LOG, shape).unwrap();
     fetch((&given, shape), (&mut taken, &known), 0..10, false);
-    assert!(!donor.path("outgoing-1").exists(), "nothing is copied");
+    assert!(!donor.path("outgoing-1").exists(), "nothing is spilled yet");
     for index in 6..11 {
         donor.fill(index, 300);
         donor.engine.sync().unwrap();
     }
-    // A part at a time: chunks are read between two of them.
+    // The spill proceeds in steps, and chunks can be read in between.
     assert!(given.tend().unwrap() && given.holds());
     fetch((&given, shape), (&mut taken, &known), 10..20, false);
     while given.tend().unwrap() {}
@@ -182,13 +182,13 @@ fn a_copy_whose_wal_has_grown_for_long_is_copied_aside_and_let_go() {
 }
 
 #[test]
-fn a_chunk_that_is_not_what_it_was_is_refused() {
+fn corrupt_chunk_is_rejected() {
     let (mut donor, taker) = (Server::new(), Server::new());
     donor.fill(2, 20);
     let (given, shape) = donor.give();
     let (mut taken, _) = Incoming::begin(&taker.files, LOG, shape).unwrap();
     let (hash, data) = given.read(0, CHUNK, None, false).unwrap();
-    let ChunkData::Plain(bytes) = data else { panic!("it is plain") };
+    let ChunkData::Plain(bytes) = data else { panic!("expected an uncompressed chunk") };
     let mut wrong = bytes.to_vec();
     wrong[100] ^= 1;
     let bad = [
@@ -206,7 +206,7 @@ fn a_chunk_that_is_not_what_it_was_is_refused() {
 }
 
 #[test]
-fn a_file_that_is_no_copy_at_that_position_gets_no_place() {
+fn file_with_the_wrong_length_or_position_is_not_installed() {
     let (mut donor, taker) = (Server::new(), Server::new());
     donor.fill(2, 20);
     let (given, shape) = donor.give();
@@ -215,7 +215,7 @@ fn a_file_that_is_no_copy_at_that_position_gets_no_place() {
         [(whole - 1, shape.bytes, at(2)), (whole, shape.bytes, at(3)), (whole, 1, at(2))]
     {
         let (mut taken, known) = Incoming::begin(&taker.files, LOG, shape).unwrap();
-        assert!(known.is_empty(), "a broken file is not gone on with");
+        assert!(known.is_empty(), "a rejected file is not resumed");
         fetch((&given, shape), (&mut taken, &known), 0..last, false);
         let refused = taken.finish(bytes, position, Generation(2));
         assert!(matches!(refused, Err(Fault::Corrupt(_))), "{refused:?}");
@@ -224,7 +224,7 @@ fn a_file_that_is_no_copy_at_that_position_gets_no_place() {
 }
 
 #[test]
-fn a_start_removes_snapshots_for_others_and_keeps_what_is_received() {
+fn startup_removes_outgoing_snapshots_and_keeps_incoming_files() {
     let (mut donor, taker) = (Server::new(), Server::new());
     donor.fill(2, 20);
     let given = Outgoing::take(&donor.files, LOG, LIVE, 1, || true).unwrap();
@@ -244,11 +244,11 @@ fn a_start_removes_snapshots_for_others_and_keeps_what_is_received() {
 }
 
 #[test]
-fn so_many_old_copies_are_kept_and_the_oldest_go_first() {
+fn archives_are_limited_and_the_oldest_are_removed() {
     let server = Server::new();
     drop(server.engine);
     let files = server.files;
-    // A shard whose name begins like the other's has copies of its own.
+    // A shard whose name starts with the other's has its own archives.
     let longer = ("demo".to_owned(), "main-eu".to_owned());
     files.tidy(LOG, None, false, &longer).unwrap();
     for generation in 2..9 {
@@ -274,7 +274,7 @@ fn so_many_old_copies_are_kept_and_the_oldest_go_first() {
 }
 
 #[test]
-fn a_copy_that_is_not_there_is_never_made_by_opening_it() {
+fn opening_a_missing_copy_does_not_create_it() {
     let server = Server::new();
     let refused = server.files.open(LOG, Generation(2)).err();
     assert!(matches!(refused, Some(Fault::Missing(_))), "{refused:?}");

@@ -114,7 +114,7 @@ fn search_names(name: &str, config: &resolv_conf::Config) -> Vec<String> {
     names
 }
 
-/// Asks one server for the SRV records of `name`. A name that does not exist has none.
+/// Queries one server for the SRV records of `name`. A name that does not exist has none.
 fn query(name: &str, server: SocketAddr, timeout: Duration) -> io::Result<Vec<(String, u16)>> {
     let mut id = [0; 2];
     getrandom::fill(&mut id).map_err(|error| io::Error::other(error.to_string()))?;

@@ -7,7 +7,7 @@ use ureq::http::{Request, Response};
 use ureq::tls::{RootCerts, TlsConfig};
 use ureq::{Agent, AsSendBody};
 
-/// The default time limit for connecting, and for the response.
+/// The default connect timeout and response timeout.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_BYTES_MAX: u64 = 64 << 20;
 

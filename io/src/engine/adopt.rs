@@ -1,8 +1,8 @@
-//! Files from outside: what must be seen in a database before it may become a copy, and giving it the
-//! form of one.
+//! Validates an external SQLite file and converts it into a shard copy, for restores.
 //!
-//! A file is trusted in nothing. It is checked whole, for damage that only shows later would be on all
-//! copies; what the engine would have refused to make is refused here by the same names.
+//! The file is untrusted. It gets a full integrity check, because corruption that surfaced later
+//! would be on every copy. Schema objects that the engine would refuse to create are rejected with
+//! the same messages.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -26,22 +26,22 @@ use super::tables::{Table, TableError};
 
 const MAGIC: &[u8; 16] = b"SQLite format 3\0";
 
-/// Why a file cannot become the content of a shard.
+/// Why a file cannot be used as the content of a shard.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum NotAdopted {
-    /// It does not begin as one.
-    #[error("the file is no SQLite database")]
+    /// The file has no SQLite header.
+    #[error("the file is not a SQLite database")]
     NoDatabase,
-    /// SQLite finds damage in it.
-    #[error("the database in the file is damaged: {0}")]
+    /// SQLite found corruption.
+    #[error("the database file is corrupt: {0}")]
     Damaged(String),
-    /// A later version made it.
-    #[error("the file was made by a later version: {0}")]
+    /// The file has a newer format.
+    #[error("the file was written by a newer version: {0}")]
     LaterVersion(String),
-    /// It holds what cannot be replicated.
-    #[error("the database holds what cannot be replicated: {0}")]
+    /// The file contains something that cannot be replicated.
+    #[error("the database cannot be replicated: {0}")]
     Refused(String),
-    /// It cannot be read or written here.
+    /// The file could not be read or written.
     #[error(transparent)]
     Failed(Fault),
 }
@@ -55,28 +55,29 @@ impl From<rusqlite::Error> for NotAdopted {
     }
 }
 
-/// Checks a database file and gives it the form of a copy, at no position. Nobody else may have it
-/// open. Afterwards it is durable, and needs no other file beside it.
-/// `foreign_keys` is the setting for a plain SQLite file, which records none.
+/// Validates a database file and converts it into a copy without a log position. The file must not
+/// be open elsewhere. Afterwards it is durable and has no journal or WAL. `foreign_keys` is the
+/// setting for a plain SQLite file, which does not store one.
 ///
 /// # Errors
-/// [`NotAdopted`]: what is wrong; the file may have been changed.
+/// [`NotAdopted`]. The file may have been modified.
 pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), NotAdopted> {
     check_head(path)?;
     let conn = alone(path)?;
     let encoding: String = conn.query_row("PRAGMA encoding", [], |row| row.get(0))?;
     if encoding != "UTF-8" {
         return Err(NotAdopted::Refused(format!(
-            "its text is stored as {encoding}; write it out with `.dump` and read it into a new file"
+            "its text encoding is {encoding}, not UTF-8; export it with `.dump` and import that \
+             into a new file"
         )));
     }
     check_whole(&conn)?;
     check_schema(&conn)?;
     let meta = give_meta(&conn, foreign_keys)?;
     conn.execute_batch("BEGIN")?;
-    // Of a SQLite before 3.8.1. ANALYZE would empty it at the owner alone.
+    // Left by SQLite before 3.8.1. ANALYZE would empty it on the owner only.
     conn.execute_batch("DROP TABLE IF EXISTS sqlite_stat3")?;
-    // What another log remembered means nothing here.
+    // Metadata records from another log are meaningless here.
     conn.execute_batch(&format!("DROP TABLE {NOTES}; {MAKE_NOTES}"))
         .map_err(|error| broken(NOTES, &error))?;
     write_meta(&conn, &Meta { at: Position::default(), ..meta })?;
@@ -84,21 +85,20 @@ pub fn adopt(path: &Path, foreign_keys: bool) -> Result<(), NotAdopted> {
     close(conn, path).map_err(NotAdopted::Failed)
 }
 
-/// Checks that a staged file has the form of a copy.
+/// Checks that a staged file is a valid copy.
 ///
 /// # Errors
-/// It has not, or cannot be read.
+/// The file is not a copy, or cannot be read.
 pub(crate) fn check_adopted(path: &Path) -> Result<(), Fault> {
     let conn = alone(path).map_err(|error| fault(&error))?;
     open::check(&conn)?;
     close(conn, path)
 }
 
-/// Writes into a staged file which entry it is, and all that it remembers; the same entry may be written
-/// again.
+/// Writes the log position and all metadata records into a staged file. Idempotent.
 ///
 /// # Errors
-/// It has not the form of a copy, or cannot be written.
+/// The file is not a copy, or cannot be written.
 pub(crate) fn put_position(path: &Path, at: Position, notes: &[Note]) -> Result<(), Fault> {
     let conn = alone(path).map_err(|error| fault(&error))?;
     let meta = open::check(&conn)?;
@@ -112,9 +112,9 @@ pub(crate) fn put_position(path: &Path, at: Position, notes: &[Note]) -> Result<
     close(conn, path)
 }
 
-/// A connection that keeps nothing beside the file but a journal that goes.
+/// Opens the file with a rollback journal, so that no other files remain after closing.
 fn alone(path: &Path) -> rusqlite::Result<Connection> {
-    // Only fails where the engine itself could not be opened, and that says why.
+    // If this fails, opening the engine fails too and reports the reason.
     let _ = memory::install();
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let conn = Connection::open_with_flags(path, flags)?;
@@ -146,10 +146,10 @@ fn check_head(path: &Path) -> Result<(), NotAdopted> {
     if !head.starts_with(MAGIC) {
         return Err(NotAdopted::NoDatabase);
     }
-    // Bytes 18 and 19: what writing and reading it takes; 2 is the write-ahead log.
+    // Bytes 18 and 19 are the write and read format versions; 2 means WAL.
     match head[18].max(head[19]) {
         0..=2 => Ok(()),
-        form => Err(NotAdopted::LaterVersion(format!("SQLite's file format {form}"))),
+        form => Err(NotAdopted::LaterVersion(format!("SQLite file format {form}"))),
     }
 }
 
@@ -159,13 +159,14 @@ fn check_whole(conn: &Connection) -> Result<(), NotAdopted> {
     if found == "ok" {
         return Ok(());
     }
-    // Another version of SQLite may compute otherwise what an index on an expression holds: before 3.52 the
-    // text of a REAL had fewer digits.
+    // Another SQLite version may have computed expression indexes differently. Before 3.52, for
+    // example, a REAL converted to text had fewer digits.
     conn.execute_batch("REINDEX EXPRESSIONS")?;
     if check()? == "ok" {
         return Ok(());
     }
-    // An index on a name in double quotes was one on a text, and is one on the column that came later.
+    // An index on a double-quoted name indexed a string literal until a column of that name was
+    // added.
     conn.execute_batch("REINDEX").map_err(|_| NotAdopted::Damaged(found.clone()))?;
     if check()? == "ok" { Ok(()) } else { Err(NotAdopted::Damaged(found)) }
 }
@@ -179,10 +180,10 @@ fn check_schema(conn: &Connection) -> Result<(), NotAdopted> {
         if !["table", "view"].contains(&kind.as_str()) || is_ours(&name) {
             continue;
         }
-        // Names of columns come from there, and must be text.
+        // Column names come from this text, so it must be valid UTF-8.
         let Ok(sql) = row.get::<_, String>(2) else {
             return Err(NotAdopted::Refused(format!(
-                "{kind} {name}: the statement that made it is not UTF-8; make it anew in UTF-8"
+                "{kind} {name}: its CREATE statement is not valid UTF-8; recreate it in UTF-8"
             )));
         };
         if kind == "view" {
@@ -201,7 +202,8 @@ fn check_schema(conn: &Connection) -> Result<(), NotAdopted> {
     misnamed(conn)?.map_or(Ok(()), |why| Err(NotAdopted::Refused(why)))
 }
 
-/// The schema holds a virtual table as `CREATE VIRTUAL TABLE <name as it was written> USING <module>`.
+/// Checks that a virtual table uses a supported module. The schema stores it as `CREATE VIRTUAL
+/// TABLE <name as written> USING <module>`.
 fn check_module(name: &str, sql: &str) -> Result<(), NotAdopted> {
     let forms = [
         name.to_owned(),
@@ -220,15 +222,15 @@ fn check_module(name: &str, sql: &str) -> Result<(), NotAdopted> {
         return Ok(());
     }
     Err(NotAdopted::Refused(format!(
-        "virtual table {name}: {}; fts5, fts5vocab, rtree and rtree_i32 can",
+        "virtual table {name}: {}; supported modules are fts5, fts5vocab, rtree and rtree_i32",
         match module {
-            "" => "its module cannot be made out".to_owned(),
+            "" => "its module name cannot be parsed".to_owned(),
             module => format!("the module {module} cannot be replicated"),
         }
     )))
 }
 
-/// What belongs to the copy: made if it is an ordinary database.
+/// Reads the copy's metadata, first creating the internal tables if this is a plain database.
 fn give_meta(conn: &Connection, foreign_keys: bool) -> Result<Meta, NotAdopted> {
     let kind: Option<String> = conn
         .query_row("SELECT type FROM sqlite_schema WHERE name = ?1", [META], |row| row.get(0))
@@ -243,12 +245,12 @@ fn give_meta(conn: &Connection, foreign_keys: bool) -> Result<Meta, NotAdopted> 
     match format {
         Ok(FORMAT) => read_meta(conn).map_err(|error| broken(META, &error)),
         Ok(format) => Err(NotAdopted::LaterVersion(format!(
-            "the copy has form {format}; this version knows form {FORMAT}"
+            "the copy has format {format}, but this version supports format {FORMAT}"
         ))),
         Err(error) => Err(broken(META, &error)),
     }
 }
 
 fn broken(table: &str, error: &rusqlite::Error) -> NotAdopted {
-    NotAdopted::Refused(format!("{table} is not the table that Quorate makes: {error}"))
+    NotAdopted::Refused(format!("{table} is not a valid Quorate internal table: {error}"))
 }

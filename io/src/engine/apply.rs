@@ -1,8 +1,8 @@
-//! Applying effects: the same changes to the same rows, in the same order.
+//! Applies effects: repeats the owner's row changes, in the same order.
 //!
-//! Triggers, foreign keys and CHECK constraints are off: what they do, or would refuse, is decided.
-//! A row that is not there, is there already, or has other values than the executor's had, means that
-//! the copies differ, and stops everything.
+//! Triggers, foreign keys and CHECK constraints are disabled, because the owner has already
+//! evaluated them. A row that is missing, already exists or has unexpected values means that the
+//! copies have diverged, and stops the copy.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ const CHILDREN_OF_GENERATED_KEYS: &str = r#"
         k."from" IN (SELECT name FROM pragma_table_xinfo(t.name) WHERE hidden > 1)
         OR k."to" COLLATE NOCASE IN (SELECT name FROM pragma_table_xinfo(k."table") WHERE hidden > 1))"#;
 
-/// The connection that applies, and what it has learnt of the tables.
+/// The connection that applies effects, and its cached table information.
 pub(super) struct Applier {
     pub(super) conn: Connection,
     tables: HashMap<Box<str>, Arc<Target>>,
@@ -60,7 +60,7 @@ impl StoredChecksums {
     }
 }
 
-/// A table to change, with the statements for it.
+/// A table with the SQL text of the statements that modify it.
 struct Target {
     table: Table,
     insert: String,
@@ -70,11 +70,11 @@ struct Target {
 
 /// Why an entry cannot be applied.
 enum Failure {
-    /// It does not fit the copy.
+    /// The entry conflicts with the copy's content.
     Conflict(String),
-    /// It cannot be read.
+    /// The entry cannot be decoded.
     Unreadable(Unreadable),
-    /// SQLite refuses.
+    /// SQLite returned an error.
     Sql(Error),
 }
 
@@ -90,10 +90,10 @@ impl From<Unreadable> for Failure {
     }
 }
 
-/// What an applied entry changed beside rows.
+/// What applied entries changed besides rows.
 #[derive(Default)]
 pub(super) struct Applied {
-    /// The schema may be another one.
+    /// The schema may have changed.
     pub(super) schema: bool,
 }
 
@@ -102,36 +102,37 @@ impl Applier {
         Self { conn, tables: HashMap::new(), children_of_generated_keys: None }
     }
 
-    /// What is being applied is undone once `closing` is set; the log holds it.
+    /// Interrupts and rolls back any apply once `closing` is set. The entries remain in the log.
     pub(super) fn ends_with(&mut self, closing: Arc<AtomicBool>) -> rusqlite::Result<()> {
         self.conn.progress_handler(STEPS, Some(move || closing.load(Ordering::Relaxed)))
     }
 
-    /// As if the disk had room for no more.
+    /// Simulates a full disk.
     #[cfg(test)]
     pub(super) fn limit_pages(&self, pages: u32) {
         let sql = format!("PRAGMA max_page_count = {pages}");
-        self.conn.query_row(&sql, [], |_| Ok(())).expect("the pragma answers");
+        self.conn.query_row(&sql, [], |_| Ok(())).expect("the pragma returns a row");
     }
 
-    /// The schema may be another one.
+    /// Drops everything that was cached from the schema.
     fn forget_schema(&mut self) {
         self.tables.clear();
         self.children_of_generated_keys = None;
         self.conn.flush_prepared_statement_cache();
     }
 
-    /// Another connection has changed the schema: it is read again. By itself SQLite does that only when it runs
-    /// something, and what changes the schema may fail before, by what it remembers.
+    /// Reloads the schema after another connection changed it. SQLite reloads only when a statement
+    /// runs, and a DDL statement could fail before that, while being compiled against the old
+    /// schema.
     pub(super) fn read_schema(&mut self) -> rusqlite::Result<()> {
         self.forget_schema();
         self.conn.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()))
     }
 
-    /// Applies the entries in one transaction, and the notes and `meta` with them.
+    /// Applies the entries, `notes` and `meta` in one transaction.
     ///
     /// # Errors
-    /// None of them is applied; or, if the commit failed, perhaps all.
+    /// No entry was applied, unless the commit itself failed, in which case all may have been.
     pub(super) fn apply(
         &mut self,
         entries: &[&Effect],
@@ -145,7 +146,7 @@ impl Applier {
             .try_for_each(|entry| self.entry(entry, meta, &mut applied))
             .and_then(|()| self.commit(meta, notes));
         if result.is_err() && !self.conn.is_autocommit() {
-            // Nothing to add to the first failure: dropping the connection undoes it as well.
+            // Report only the first error. Closing the connection also rolls back.
             let _ = run(&self.conn, ROLLBACK);
         }
         result.map(|()| applied)
@@ -307,8 +308,8 @@ impl Applier {
         let table = &target.table;
         if table.columns.len() != columns || table.key.len() != key_columns {
             return Err(Failure::Conflict(format!(
-                "table {name} has {} columns, {} of them its key; the executor's had {columns} and \
-                 {key_columns}",
+                "table {name} has {} columns and {} key columns, but the owner's had {columns} \
+                 and {key_columns}",
                 table.columns.len(),
                 table.key.len()
             )));
@@ -363,7 +364,7 @@ impl Applier {
         one_row(statement.raw_execute()?, target, key)
     }
 
-    /// Whether the row is the one that the executor had.
+    /// Checks that the row has the values that it had on the owner.
     fn compare(
         &self,
         target: &Target,
@@ -391,7 +392,7 @@ impl Applier {
             Ok(())
         } else {
             Err(Failure::Conflict(format!(
-                "the row of table {} with {} has other values than the executor's had",
+                "the row of table {} with {} has different values than on the owner",
                 target.table.name,
                 named(key)
             )))
@@ -400,24 +401,26 @@ impl Applier {
 
     fn statistics(&mut self, tables: &[Statistics<'_>]) -> Result<(), Failure> {
         self.forget_schema();
-        // Makes the tables if they are not there; what it puts into them goes again.
+        // Creates the statistics tables if they are missing. The rows it inserts are deleted below.
         self.conn.execute_batch("ANALYZE _quorate_meta")?;
         for Statistics { table, rows } in tables {
             if !STATISTICS.contains(table) {
-                return Err(Failure::Conflict(format!("{table} is no table of statistics")));
+                return Err(Failure::Conflict(format!("{table} is not a statistics table")));
             }
             self.conn.execute(&format!("DELETE FROM main.{}", quoted(table)), [])?;
             let loaded = Target::load(&self.conn, table)?;
             for (rowid, values) in rows {
                 if values.len() != loaded.table.columns.len() {
-                    return Err(Failure::Conflict(format!("{table} has other columns here")));
+                    return Err(Failure::Conflict(format!(
+                        "{table} has different columns than on the owner"
+                    )));
                 }
                 self.insert(&loaded, Some(*rowid), values)?;
             }
         }
         self.conn.execute_batch("ANALYZE sqlite_schema")?;
-        // It makes all tables that this build of SQLite knows; the executor's file may lack some, as one does
-        // that another build has analyzed.
+        // ANALYZE creates every statistics table that this SQLite build supports. The owner's file
+        // may lack some, for example if another build analyzed it.
         for table in STATISTICS.iter().filter(|table| tables.iter().all(|of| of.table != **table)) {
             self.conn.execute_batch(&format!("DROP TABLE IF EXISTS main.{table}"))?;
         }
@@ -429,7 +432,7 @@ impl Target {
     fn load(conn: &Connection, name: &str) -> Result<Self, Failure> {
         let table = Table::load(conn, name).map_err(|error| match error {
             TableError::Sql(Error::QueryReturnedNoRows) => {
-                Failure::Conflict(format!("there is no table {name}"))
+                Failure::Conflict(format!("table {name} does not exist"))
             }
             TableError::Sql(error) => Failure::Sql(error),
             TableError::Refused(why) => Failure::Conflict(why),
@@ -472,7 +475,7 @@ fn target(targets: &[Arc<Target>], number: usize) -> Result<&Target, Failure> {
     targets
         .get(number)
         .map(Arc::as_ref)
-        .ok_or(Failure::Unreadable(Unreadable("a row belongs to a table that was not named")))
+        .ok_or(Failure::Unreadable(Unreadable("a row refers to an undeclared table")))
 }
 
 fn bind_key(
@@ -496,7 +499,7 @@ fn missing(target: &Target, key: &Key<'_>) -> Failure {
     Failure::Conflict(format!("table {} has no row with {}", target.table.name, named(key)))
 }
 
-/// A key in a message, cut to a readable length.
+/// Formats a key for an error message, truncated to 100 characters.
 fn named(key: &Key<'_>) -> String {
     let text = match key {
         Key::Rowid(rowid) => return format!("rowid {rowid}"),

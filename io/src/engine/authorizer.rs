@@ -1,8 +1,9 @@
-//! What statements may do, and what each one is: SQLite asks before it compiles anything.
+//! The SQLite authorizer: classifies each statement while it is compiled, and rejects unsupported
+//! ones.
 //!
-//! Statements may read and change what can be replicated, in the one file of the copy. Refused by name: what
-//! ends or begins transactions, touches other files or the form of this one, lives in one
-//! connection only, or belongs to Quorate.
+//! A statement may read or change only replicated content in the copy's file. Rejected with a
+//! specific message: transaction control, access to other files, changes to the file format,
+//! per-connection state, and Quorate's internal tables.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -11,14 +12,13 @@ use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 
 use super::schema::STATISTICS;
 
-/// Tables and everything else whose names begin so are Quorate's own.
+/// The name prefix reserved for Quorate's internal schema objects.
 pub(super) const OWN_PREFIX: &str = "_quorate";
 
-/// The modules of virtual tables that keep their content in ordinary tables, row by row, or have
-/// none.
+/// Virtual table modules that store their content in ordinary tables, or have no content.
 pub(super) const MODULES: [&str; 4] = ["fts5", "fts5vocab", "rtree", "rtree_i32"];
 
-/// Pragmas that only tell something, with or without an argument.
+/// Pragmas that are allowed with or without an argument. All but `optimize` are read-only.
 const TELLING: [&str; 21] = [
     "collation_list",
     "compile_options",
@@ -43,7 +43,7 @@ const TELLING: [&str; 21] = [
     "optimize",
 ];
 
-/// Pragmas that tell something without an argument, and change something with one.
+/// Pragmas that are read-only without an argument, but change a setting with one.
 const TELLING_ALONE: [&str; 32] = [
     "analysis_limit",
     "application_id",
@@ -79,22 +79,22 @@ const TELLING_ALONE: [&str; 32] = [
     "wal_autocheckpoint",
 ];
 
-/// What a statement is, as far as replication is concerned.
+/// The properties of a statement that matter for replication.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Info {
     /// It inserts, updates or deletes rows.
     pub(super) writes: bool,
-    /// It inserts rows, by itself or through a trigger.
+    /// It inserts rows, directly or through a trigger.
     pub(super) inserts: bool,
-    /// Something inserts rows that is no trigger: the statement, or a virtual table by its means.
+    /// The statement itself, or a virtual table on its behalf, inserts rows outside a trigger.
     pub(super) inserts_directly: bool,
-    /// It adds rows by itself: an insert in any form, or a table made of what a query returns.
+    /// It adds rows directly: any form of INSERT, or CREATE TABLE AS SELECT.
     pub(super) adds: bool,
     /// A trigger or view that it uses calls `changes()`.
     pub(super) nested_changes_call: bool,
-    /// There is a query in it.
+    /// It contains a SELECT.
     pub(super) selects: bool,
-    /// It writes `sqlite_sequence` itself.
+    /// It writes to `sqlite_sequence` directly.
     pub(super) sequences: bool,
     /// It changes the schema.
     pub(super) schema: bool,
@@ -106,9 +106,9 @@ pub(super) struct Info {
     pub(super) altered: Option<String>,
     /// It rebuilds indexes.
     pub(super) reindexes: bool,
-    /// It fills the tables of statistics.
+    /// It updates the statistics tables.
     pub(super) analyzes: bool,
-    /// The pragma that it is, and its argument.
+    /// The pragma's name and argument, if the statement is a pragma.
     pub(super) pragma: Option<(String, Option<String>)>,
 }
 
@@ -118,12 +118,12 @@ struct State {
     denied: Option<String>,
 }
 
-/// What the authorizer of one connection decides, and what it has seen.
+/// The authorizer of one connection, and what it has recorded about the current statement.
 #[derive(Clone)]
 pub(super) struct Authorizer(Arc<Mutex<State>>);
 
 impl Authorizer {
-    /// Watches over `conn` from now on.
+    /// Installs an authorizer on `conn`.
     pub(super) fn install(conn: &mut Connection) -> rusqlite::Result<Self> {
         let state = State { guarded: false, info: Info::default(), denied: None };
         let authorizer = Self(Arc::new(Mutex::new(state)));
@@ -132,24 +132,24 @@ impl Authorizer {
         Ok(authorizer)
     }
 
-    /// Whether what is compiled from now on comes from outside, and so has to keep to the rules.
+    /// Enables the checks for client statements, or disables them for internal ones.
     pub(super) fn guard(&self, guarded: bool) {
         self.state().guarded = guarded;
     }
 
-    /// Forgets what was seen.
+    /// Clears the recorded statement properties and denial.
     pub(super) fn reset(&self) {
         let mut state = self.state();
         state.info = Info::default();
         state.denied = None;
     }
 
-    /// What was seen since the last reset.
+    /// The statement properties recorded since the last reset.
     pub(super) fn info(&self) -> Info {
         self.state().info.clone()
     }
 
-    /// Why something was denied since the last reset.
+    /// Takes the reason for the first denial since the last reset.
     pub(super) fn denied(&self) -> Option<String> {
         self.state().denied.take()
     }
@@ -166,7 +166,7 @@ impl Authorizer {
         if let AuthAction::Analyze { table_name } = context.action
             && is_own(table_name)
         {
-            // ANALYZE of everything passes over it.
+            // A database-wide ANALYZE skips internal tables.
             return Authorization::Ignore;
         }
         let by_trigger = context.accessor.is_some();
@@ -193,7 +193,7 @@ pub(super) fn is_own(name: &str) -> bool {
 
 fn not_own(name: &str) -> Result<(), String> {
     if is_own(name) {
-        return Err(format!("{name} belongs to Quorate: no statement may use it"));
+        return Err(format!("{name} is reserved for Quorate and cannot be used in statements"));
     }
     Ok(())
 }
@@ -204,22 +204,21 @@ fn is_schema(table: &str) -> bool {
         .any(|name| table.eq_ignore_ascii_case(name))
 }
 
-/// Notes what the statement does; the reason if it may not.
+/// Records `action` in `info`, or returns the reason why it is denied.
 fn judge(action: &AuthAction<'_>, database: Option<&str>, info: &mut Info) -> Result<(), String> {
     match action {
         AuthAction::Read { table_name, .. } => {
             if table_name.eq_ignore_ascii_case("dbstat") {
-                return Err(
-                    "dbstat may read the whole file in one step, which no limit of time stops: \
-                            PRAGMA page_count and page_size tell how large the database is"
-                        .into(),
-                );
+                return Err("dbstat is not supported because it can read the whole file in one \
+                     uninterruptible step; use PRAGMA page_count and page_size to get the \
+                     database size"
+                    .into());
             }
             if table_name.eq_ignore_ascii_case("pragma_optimize") {
-                // SQLite takes the query for one that only reads.
+                // SQLite considers this query read-only.
                 return Err(
-                    "pragma_optimize writes statistics while it is read, which would not be \
-                            replicated: use the statement PRAGMA optimize"
+                    "pragma_optimize is not supported because the statistics that it writes would \
+                     not be replicated; use the statement PRAGMA optimize"
                         .into(),
                 );
             }
@@ -250,15 +249,16 @@ fn judge(action: &AuthAction<'_>, database: Option<&str>, info: &mut Info) -> Re
             Ok(())
         }
         AuthAction::Transaction { .. } | AuthAction::Savepoint { .. } => Err(
-            "BEGIN, COMMIT, ROLLBACK, SAVEPOINT and RELEASE are not statements of a transaction: \
-             what is sent together is one transaction. Savepoints may be set inside an interactive one"
+            "BEGIN, COMMIT, ROLLBACK, SAVEPOINT and RELEASE are not allowed here: the statements \
+             of one request already form one transaction. Savepoints can be used in an \
+             interactive transaction"
                 .into(),
         ),
         AuthAction::Attach { filename } => Err(format!(
-            "ATTACH of {filename:?}: a copy is one file, and others are not replicated"
+            "ATTACH of {filename:?} is not supported: only the shard's own file is replicated"
         )),
         AuthAction::Detach { database_name } => {
-            Err(format!("DETACH of {database_name}: a copy is one file"))
+            Err(format!("DETACH of {database_name} is not supported: a copy is a single file"))
         }
         _ => schema_change(action, database, info),
     }
@@ -281,7 +281,8 @@ fn schema_change(
         return Err(TEMPORARY.into());
     }
     match *action {
-        // ANALYZE makes them, and says so even where it finds nothing to look at. SQLite refuses everybody else.
+        // Only ANALYZE can create these, and it reports doing so even if there is nothing to
+        // analyze.
         A::CreateTable { table_name }
             if STATISTICS.iter().any(|name| table_name.eq_ignore_ascii_case(name)) =>
         {
@@ -300,7 +301,7 @@ fn schema_change(
             if !MODULES.iter().any(|module| module_name.eq_ignore_ascii_case(module)) {
                 return Err(format!(
                     "virtual table {table_name}: the module {module_name} cannot be replicated; \
-                     fts5, fts5vocab, rtree and rtree_i32 can"
+                     supported modules are fts5, fts5vocab, rtree and rtree_i32"
                 ));
             }
             not_own(table_name)
@@ -326,23 +327,25 @@ fn schema_change(
         | A::DropTempTrigger { .. }
         | A::DropTempView { .. } => Err(TEMPORARY.into()),
         A::Unknown { code, .. } => {
-            Err(format!("SQLite asks for something that is not known here (action {code})"))
+            Err(format!("unsupported statement: unknown SQLite authorizer action {code}"))
         }
         _ => Err("this kind of statement cannot be replicated".into()),
     }
 }
 
-const TEMPORARY: &str = "temporary tables, views, indexes and triggers live in one connection of \
-                         one node: use an ordinary table, or WITH for the time of one statement";
+const TEMPORARY: &str = "temporary tables, views, indexes and triggers are not supported because they exist on only \
+     one connection of one node; use an ordinary table, or WITH within a single statement";
 
 fn function(name: &str) -> Result<(), String> {
     if ["load_extension", "fts3_tokenizer"].iter().any(|denied| name.eq_ignore_ascii_case(denied)) {
-        return Err(format!("{name}() reaches out of the database: it may not be called"));
+        return Err(format!(
+            "{name}() is not allowed because it accesses resources outside the database"
+        ));
     }
     Ok(())
 }
 
-/// Whether a pragma changes nothing whatever its argument.
+/// Whether a pragma is read-only regardless of its argument.
 pub(super) fn only_tells(pragma: &str) -> bool {
     pragma != "optimize" && TELLING.contains(&pragma)
 }
@@ -358,8 +361,8 @@ fn pragma(name: &str, value: Option<&str>, info: &mut Info) -> Result<(), String
     if !may {
         let wish = value.map_or_else(String::new, |value| format!(" = {value}"));
         return Err(format!(
-            "PRAGMA {name}{wish} changes the file or one connection of one node, and cannot be \
-             replicated"
+            "PRAGMA {name}{wish} cannot be replicated because it changes the file or a single \
+             connection on one node"
         ));
     }
     if name == "optimize" {
@@ -369,11 +372,11 @@ fn pragma(name: &str, value: Option<&str>, info: &mut Info) -> Result<(), String
     Ok(())
 }
 
-/// Pragmas with an argument that are carried out on every copy, or change nothing.
+/// Whether a pragma with this argument is replicated to every copy, or has no effect.
 fn changes_what_travels(name: &str, value: &str) -> bool {
     match name {
         "application_id" | "user_version" | "foreign_keys" | "defer_foreign_keys" => true,
-        // What it is already: a statement that many programs begin with.
+        // A no-op, since the mode is already WAL. Many programs start with this statement.
         "journal_mode" => value.eq_ignore_ascii_case("wal"),
         "read_uncommitted" => {
             ["0", "off", "no", "false"].iter().any(|off| value.eq_ignore_ascii_case(off))

@@ -1,15 +1,16 @@
-//! `DESCRIBE`: what a statement is, without running it.
+//! `DESCRIBE`: reports a statement's kind, columns and parameters without running it.
 //!
-//! `DESCRIBE statement` is no SQL of SQLite's. It answers rows of three columns: first `statement` with
-//! `explain`, `read` or `write`; then `column`, name and declared type for each column of the result;
-//! then `parameter` and its name for each parameter, with NULL for `?` and for a number that is left out.
+//! `DESCRIBE statement` is a Quorate extension. It returns rows of three columns: first `statement`
+//! with `explain`, `read` or `write`; then `column` with the name and declared type of each result
+//! column; then `parameter` with the name of each parameter, which is NULL for `?` and for unused
+//! numbers.
 
 use quorate_core::engine::{Column, Rows, Value};
 use rusqlite::Statement;
 
 use super::authorizer::{self, Info};
 
-/// The statement that is to be described, if that is what is asked.
+/// The text after `DESCRIBE`, if `sql` starts with that keyword.
 pub(super) fn described(sql: &str) -> Option<&str> {
     let sql = sql.trim_start();
     let (word, rest) = sql.split_at_checked("describe".len())?;
@@ -17,7 +18,7 @@ pub(super) fn described(sql: &str) -> Option<&str> {
     (ends && word.eq_ignore_ascii_case("describe")).then_some(rest)
 }
 
-/// What a compiled statement is.
+/// Builds the `DESCRIBE` result for a compiled statement.
 pub(super) fn describe(statement: &Statement<'_>, info: &Info) -> Rows {
     let text = |text: &str| Value::Text(text.to_owned());
     let optional = |given: Option<&str>| given.map_or(Value::Null, text);
@@ -40,7 +41,7 @@ pub(super) fn describe(statement: &Statement<'_>, info: &Info) -> Rows {
     Rows { columns, rows, ..Rows::default() }
 }
 
-/// Whether a statement changes anything. SQLite takes some pragmas that set something for reads.
+/// Whether a statement changes anything. SQLite reports some setting pragmas as read-only.
 pub(super) fn writes(statement: &Statement<'_>, info: &Info) -> bool {
     let sets = info.pragma.as_ref().is_some_and(|(name, value)| {
         (name == "optimize" || value.is_some()) && !authorizer::only_tells(name)
@@ -53,7 +54,7 @@ mod tests {
     use super::described;
 
     #[test]
-    fn only_the_word_itself_asks_for_a_description() {
+    fn describe_is_recognized_only_as_a_leading_keyword() {
         assert_eq!(described("DESCRIBE SELECT 1"), Some(" SELECT 1"));
         assert_eq!(described(" \n describe-- of\nx"), Some("-- of\nx"));
         for other in ["DESCRIBED x", "DESCRIBE", "", "SELECT 1", "describé x", "(describe x)"] {

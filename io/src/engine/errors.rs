@@ -1,4 +1,4 @@
-//! From SQLite's errors to those of the contract.
+//! Maps SQLite errors to the engine's `SqlError` and `Fault`.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -8,7 +8,7 @@ use rusqlite::{Error, ffi};
 use super::ffi::temp;
 use super::open;
 
-/// Why a transaction stops: an answer for its sender, or the end of this engine.
+/// Why a transaction stopped: an error for the client, or an engine fault.
 #[derive(Debug)]
 pub(super) enum Stop {
     /// The transaction has failed.
@@ -23,26 +23,27 @@ impl From<Fault> for Stop {
     }
 }
 
-/// What a panic of `work` said. Whatever it had in hand may be of no use then, and is to be dropped.
+/// Runs `work` and turns a panic into its message. After a panic the caller must drop any state
+/// that `work` used.
 pub(crate) fn unwound<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| {
         let said = panic.downcast_ref::<&str>().map(ToString::to_string);
         let said = said.or_else(|| panic.downcast_ref::<String>().cloned());
-        format!("the engine has panicked: {}", said.as_deref().unwrap_or("it did not say why"))
+        format!("the SQL engine panicked: {}", said.as_deref().unwrap_or("no message"))
     })
 }
 
-/// A panic of `work` as a fault.
+/// Runs `work` and turns a panic into a fault.
 pub(crate) fn without_panic<T>(work: impl FnOnce() -> Result<T, Fault>) -> Result<T, Fault> {
     unwound(work).unwrap_or_else(|said| Err(Fault::Io(said)))
 }
 
-/// A failure that is not SQLite's.
+/// A transaction error raised by Quorate rather than by SQLite.
 pub(super) fn refusal(kind: SqlErrorKind, message: impl Into<String>) -> Stop {
     Stop::Sql(SqlError { kind, code: 0, message: message.into(), statement: 0 })
 }
 
-/// SQLite's extended result code and its message; code 0 for an error of the bindings.
+/// SQLite's extended result code and message. The code is 0 for an error from rusqlite itself.
 pub(super) fn code_and_message(error: &Error) -> (i32, String) {
     match error {
         Error::SqliteFailure(failure, message) => {
@@ -61,13 +62,13 @@ pub(super) fn code_and_message(error: &Error) -> (i32, String) {
     }
 }
 
-/// The first words of what stands at an error.
+/// The first 40 characters of the SQL at an error's position.
 fn excerpt(sql: &str) -> &str {
     let end = sql.char_indices().nth(40).map_or(sql.len(), |(at, _)| at);
     sql[..end].trim_end()
 }
 
-/// What an error means while a statement runs.
+/// Classifies an error from running a client statement.
 pub(super) fn stop(error: &Error) -> Stop {
     use SqlErrorKind as K;
     let (code, message) = code_and_message(error);
@@ -81,7 +82,7 @@ pub(super) fn stop(error: &Error) -> Stop {
         ffi::SQLITE_READONLY => K::ReadOnly,
         ffi::SQLITE_AUTH => K::Unsupported,
         ffi::SQLITE_FULL | ffi::SQLITE_BUSY | ffi::SQLITE_PROTOCOL => K::Engine,
-        // A damaged index of a virtual table: its own check fails like this when it is asked for.
+        // A virtual table's integrity check reports a corrupt index with this code.
         ffi::SQLITE_CORRUPT if code == ffi::SQLITE_CORRUPT_VTAB => K::Engine,
         ffi::SQLITE_IOERR | ffi::SQLITE_CORRUPT | ffi::SQLITE_NOTADB | ffi::SQLITE_CANTOPEN => {
             return Stop::Fault(fault_of(code, message));
@@ -89,14 +90,14 @@ pub(super) fn stop(error: &Error) -> Stop {
         _ => K::Statement,
     };
     let message = match kind {
-        K::Memory => "the statement needs more memory than it may".to_owned(),
+        K::Memory => "the statement exceeded its memory limit".to_owned(),
         K::Engine if code == ffi::SQLITE_FULL => temp::refused().unwrap_or(message),
         _ => message,
     };
     Stop::Sql(SqlError { kind, code, message, statement: 0 })
 }
 
-/// What an error means for the engine as a whole.
+/// Converts an error into an engine fault.
 pub(super) fn fault(error: &Error) -> Fault {
     let (code, message) = code_and_message(error);
     fault_of(code, message)
@@ -119,7 +120,7 @@ fn fault_of(code: i32, message: String) -> Fault {
     }
 }
 
-/// What an error means while effects are applied: what does not fit is a conflict.
+/// Classifies an error from applying effects. Data and schema errors mean that the copy diverged.
 pub(super) fn apply_fault(error: &Error, at: Position) -> Fault {
     let (code, message) = code_and_message(error);
     match code & 0xff {

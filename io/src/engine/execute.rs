@@ -1,4 +1,5 @@
-//! Running a batch of transactions in one transaction of SQLite, each undone alone if it fails.
+//! Executes a batch of transactions inside one SQLite transaction. A transaction that fails is
+//! rolled back on its own.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,21 +21,21 @@ use super::open::{BACK, BEGIN_WRITING, FLUSH, FLUSHED, RELEASE, ROLLBACK, SAVEPO
 use super::statement::{FOREIGN_KEY_CODE, ResultBytes, bind, set_lengths};
 use super::text::{Token, Tokens};
 
-/// What a batch came to.
+/// The result of a batch.
 pub(super) struct Batch {
     pub(super) outcomes: Vec<Outcome>,
-    /// Empty if nothing was written; then nothing is open.
+    /// Empty if nothing was written, in which case no SQLite transaction is open.
     pub(super) effects: Vec<u8>,
 }
 
 /// How one transaction of a batch ended.
 enum End {
-    /// With an answer; the batch goes on.
+    /// It has an outcome, and the batch continues.
     Answer(Outcome),
-    /// It is left for another batch: its effects do not fit behind those before it, or a full-text index
-    /// had to be merged before, or its rows must be normalized.
+    /// Deferred to a later batch: its effects do not fit after the earlier ones, a full-text index
+    /// had to be merged first, or its rows must be normalized.
     Left,
-    /// It failed and took everything before it with it. Without an error it is left for another batch.
+    /// It failed, and SQLite rolled back the whole batch. Without an error it is deferred.
     Lost(Option<SqlError>),
 }
 
@@ -49,23 +50,25 @@ impl End {
     }
 }
 
-/// A transaction, the first of its batch, whose effects fit no entry together with what these full-text
-/// indexes did. It is undone.
+/// The first transaction of a batch was rolled back because its effects, including the writes of
+/// these full-text indexes, exceed the size of an entry.
 struct Overfull {
     error: SqlError,
     indexes: Vec<String>,
 }
 
-/// How a run over some transactions ended.
+/// How one pass over the transactions ended.
 enum Run {
-    /// All answered, or the rest left for another batch: it does not fit, or this one has run for long.
+    /// The outcomes so far. Any remaining transactions are deferred because of the size or time
+    /// limit.
     Done(Vec<Outcome>),
-    /// This one undid those before it.
+    /// The transaction at this index rolled back the earlier ones.
     Lost(usize, Option<SqlError>),
 }
 
 impl Executor {
-    /// Runs as many of the transactions as fit. Something written: SQLite's transaction is open.
+    /// Runs as many of the transactions as fit. If anything was written, the SQLite transaction
+    /// stays open.
     pub(super) fn batch(
         &mut self,
         transactions: &[Transaction],
@@ -75,8 +78,8 @@ impl Executor {
         let foreign_keys = self.foreign_keys;
         let mut upto = transactions.len();
         let mut offender = None;
-        // Each turn that is lost shortens the batch: the offender is answered, and what stands
-        // behind it is left for the next call.
+        // After a full rollback, rerun only the transactions before the offender. The offender gets
+        // its error, and later transactions are deferred to the next call.
         let outcomes = loop {
             match self.run(&transactions[..upto], limits)? {
                 Run::Done(mut outcomes) => {
@@ -106,7 +109,7 @@ impl Executor {
         Ok(())
     }
 
-    /// What was captured. With nothing captured nothing is left open.
+    /// Takes the captured effects. If there are none, also rolls back the SQLite transaction.
     pub(super) fn take_effects(&mut self) -> Result<Vec<u8>, Fault> {
         let effects = {
             let mut capture = self.capture();
@@ -152,7 +155,7 @@ impl Executor {
         Ok(())
     }
 
-    /// What was kept of a batch that is undone counts no more.
+    /// Resets cached state after a batch was rolled back.
     pub(super) fn forget_batch(&mut self, foreign_keys: bool) -> Result<(), Fault> {
         if self.foreign_keys != foreign_keys {
             self.set_foreign_keys(foreign_keys).map_err(|error| fault(&error))?;
@@ -165,7 +168,7 @@ impl Executor {
         Ok(())
     }
 
-    /// Undoes all that is open.
+    /// Rolls back the open SQLite transaction, if any.
     pub(super) fn undo(&mut self) -> Result<(), Fault> {
         self.listen(Listen::Closed);
         if !self.conn.is_autocommit() {
@@ -174,7 +177,7 @@ impl Executor {
         Ok(())
     }
 
-    /// Runs one transaction; undoes it if it fails.
+    /// Runs one transaction, and rolls it back if it fails.
     fn transaction(&mut self, transaction: &Transaction, limits: &SqlLimits) -> Result<End, Fault> {
         let indexes = match self.attempt(transaction, &[], limits)? {
             Ok(end) => return Ok(end),
@@ -189,7 +192,8 @@ impl Executor {
         }))
     }
 
-    /// Runs it once, while the full-text indexes `held_back` merge nothing by themselves.
+    /// Runs a transaction once, with automatic merging disabled for the full-text indexes
+    /// `held_back`.
     fn attempt(
         &mut self,
         transaction: &Transaction,
@@ -199,7 +203,7 @@ impl Executor {
         let (statements, state) = ConnectionState::split(&transaction.statements);
         self.counters.load(Some(state.unwrap_or_default()));
         let mark = self.capture().mark();
-        // With nothing written before it, undoing it is undoing everything.
+        // If nothing was written before, a full rollback is enough and no savepoint is needed.
         let alone = self.capture().is_empty();
         if !alone {
             self.own(SAVEPOINT).map_err(|error| fault(&error))?;
@@ -214,7 +218,7 @@ impl Executor {
             self.allow_merging(&held_back, limits)?;
             Ok(rows)
         });
-        // Nothing that follows is to be stopped by what stopped the transaction, or has just not.
+        // Disarm the time limit, so that it cannot interrupt the cleanup below.
         self.watch.end();
         self.statements.authorizer.guard(false);
         self.listen(Listen::Closed);
@@ -242,7 +246,7 @@ impl Executor {
         let indexes = self.indexes_of(overfull)?;
         Ok(match (alone, lost) {
             (true, _) if !indexes.is_empty() => Err(Overfull { error, indexes }),
-            // Whether merging helps is found out where it is the first of its batch.
+            // Merging is tried when the transaction is retried as the first of a batch.
             (false, true) if !indexes.is_empty() => Ok(End::Lost(None)),
             (false, false) if !indexes.is_empty() => Ok(End::Left),
             (false, true) => Ok(End::Lost(Some(error))),
@@ -266,7 +270,7 @@ impl Executor {
                 Ok(())
             } else {
                 self.own(BACK)?;
-                // It would last until the batch ends, and hold for the transactions of others.
+                // Otherwise the pragma would stay on for the other transactions of the batch.
                 self.conn.execute_batch("PRAGMA defer_foreign_keys = OFF")?;
                 self.own(RELEASE)
             }
@@ -274,7 +278,7 @@ impl Executor {
         undone.map_err(|error| fault(&error))
     }
 
-    /// The statements of a transaction, and what its end demands.
+    /// Runs a transaction's statements and its final checks.
     fn statements_of(
         &mut self,
         statements: &[Statement],
@@ -302,8 +306,9 @@ impl Executor {
             let result = self.any(statement, limits, bytes, seen);
             return result.map_err(|stop| self.abort_on_index_mismatch(stop));
         }
-        // A name in double quotes that is no column would be taken for a text, until there is such a column: then the
-        // index fits its table no more. Elsewhere such texts stay what they are, for many schemas have them.
+        // SQLite treats an unknown double-quoted name as a string literal. If such a column were
+        // added later, the index would no longer match its table. Other DDL keeps this legacy
+        // behaviour because many schemas rely on it.
         let quotes = DbConfig::SQLITE_DBCONFIG_DQS_DDL;
         self.conn.set_db_config(quotes, false).map_err(|error| Stop::Fault(fault(&error)))?;
         let made = self.any(statement, limits, bytes, seen);
@@ -318,9 +323,9 @@ impl Executor {
         bytes: &mut ResultBytes,
         seen: &mut Seen,
     ) -> Result<Rows, Stop> {
-        // Of a statement that failed, or told of nothing.
+        // Clear a flag left by an earlier statement.
         self.capture().take_inserted();
-        // Compiling, too, can make a virtual table look at its tables, but never change a row.
+        // Compiling can make a virtual table read its shadow tables, but never changes a row.
         self.listen(Listen::All);
         if let Some(sql) = described(&statement.sql) {
             return self.statements.describe(&self.conn, sql, limits);
@@ -329,7 +334,7 @@ impl Executor {
         if info.adds && limits.rights == Rights::Caretaker {
             return Err(refusal(
                 SqlErrorKind::OwnerOnly,
-                "the statement inserts, which only the owner of the shard does",
+                "only the shard's static owner may insert rows",
             ));
         }
         bind(&mut prepared, statement, limits)?;
@@ -355,8 +360,10 @@ impl Executor {
         let mut rows = result?;
         self.check_capture()?;
         if self.conn.is_autocommit() {
-            // Only failing statements may end the transaction, and then all is done again.
-            return Err(Stop::Fault(Fault::Io("a statement has ended the open batch".into())));
+            // Only a failing statement may end the SQLite transaction, and then the batch is rerun.
+            return Err(Stop::Fault(Fault::Io(
+                "a statement unexpectedly ended the batch's SQLite transaction".into(),
+            )));
         }
         if info.writes {
             rows.affected = self.conn.changes();
@@ -377,7 +384,7 @@ impl Executor {
         aligned.map_err(|error| self.statements.explain(&error))
     }
 
-    /// Whether what a statement did was captured whole, and in time.
+    /// Checks that a statement's changes were fully captured and are within the size limit.
     pub(super) fn check_capture(&self) -> Result<(), Stop> {
         let mut capture = self.capture();
         capture.settle(&self.conn);
@@ -386,7 +393,7 @@ impl Executor {
             Some(Trouble::Memory) => {
                 return Err(refusal(
                     SqlErrorKind::Memory,
-                    "there is no memory to keep what the statement changes",
+                    "out of memory while capturing the statement's changes",
                 ));
             }
             Some(Trouble::Table(message)) => {
@@ -400,7 +407,7 @@ impl Executor {
         Ok(())
     }
 
-    /// What has to be true when a transaction ends.
+    /// Runs the checks and flushes that end a transaction.
     pub(super) fn end(&mut self, seen: &Seen, limits: &SqlLimits) -> Result<(), Stop> {
         if has_deferred_violations(&self.conn) {
             return Err(Stop::Sql(SqlError {
@@ -412,7 +419,7 @@ impl Executor {
         }
         self.statements.authorizer.guard(false);
         if seen.defers {
-            // It lasts until SQLite's transaction ends, which is the batch's.
+            // The pragma would otherwise stay on until the whole batch commits.
             self.conn
                 .execute_batch("PRAGMA defer_foreign_keys = OFF")
                 .map_err(|error| self.statements.explain(&error))?;
@@ -430,13 +437,13 @@ impl Executor {
         if self.watch.is_late() {
             return Err(refusal(
                 SqlErrorKind::Timeout,
-                format!("the transaction ran longer than {} ms", limits.time_ms),
+                format!("the transaction timed out: it ran longer than {} ms", limits.time_ms),
             ));
         }
         Ok(())
     }
 
-    /// Full-text indexes hold back what they write until the commit, unless a savepoint is opened.
+    /// Opens a savepoint to make full-text indexes write the changes that they buffer until commit.
     pub(super) fn flush_virtual_tables(&mut self) -> Result<(), Stop> {
         self.listen(Listen::All);
         let flushed = self.own(FLUSH).and_then(|()| self.own(FLUSHED));
@@ -448,9 +455,9 @@ impl Executor {
     fn note_sequences(&mut self, seen: &Seen) -> Result<(), Stop> {
         let after =
             self.sequences.reread(&self.conn).map_err(|error| self.statements.explain(&error))?;
-        // A schema change may have made, renamed or removed sequences at the receiver too; with none
-        // before and after, none needs to be said. But what a statement took away that rows had made
-        // before it, the receiver still has.
+        // DDL may also create, rename or drop sequences on followers, so send the whole table
+        // unless it is empty before and after. A direct write always sends it: the statement may
+        // have deleted a sequence that earlier inserts created on followers.
         let changed = after != *self.sequences || !after.is_empty();
         let all = seen.sequences || (seen.schema && changed);
         let mut capture = self.capture();
@@ -465,7 +472,7 @@ impl Executor {
         Ok(())
     }
 
-    /// Writes down that foreign keys are enforced from here on, or no longer.
+    /// Turns foreign key enforcement on or off and records that in the effects.
     pub(super) fn note_foreign_keys(&mut self, on: bool) -> Result<(), Stop> {
         if self.foreign_keys != on {
             self.set_foreign_keys(on).map_err(|error| self.statements.explain(&error))?;
@@ -475,19 +482,19 @@ impl Executor {
     }
 }
 
-/// What the statements of one transaction have done.
+/// The kinds of statements that a transaction has run.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Seen {
     pub(super) writes: bool,
     inserts: bool,
     sequences: bool,
     pub(super) schema: bool,
-    /// Foreign keys were deferred by the pragma.
+    /// `PRAGMA defer_foreign_keys` was used.
     pub(super) defers: bool,
 }
 
 impl Seen {
-    /// Both of them.
+    /// The union of both sets of flags.
     pub(super) fn and(self, other: Self) -> Self {
         Self {
             writes: self.writes || other.writes,
@@ -502,7 +509,8 @@ impl Seen {
 pub(super) fn too_large() -> Stop {
     refusal(
         SqlErrorKind::TooLarge,
-        "the effects of the transaction are larger than an entry may be: split it",
+        "transaction is too large: its changes exceed the maximum log entry size; split it into \
+         smaller transactions",
     )
 }
 

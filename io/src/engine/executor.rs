@@ -1,4 +1,4 @@
-//! The connection that runs transactions, and what goes with it.
+//! The connection that executes write transactions, and its cached state.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,7 +17,7 @@ use super::sequences::Sequences;
 use super::statement::Statements;
 use super::watch::Watch;
 
-/// The connection that runs transactions.
+/// The connection that executes write transactions.
 pub(super) struct Executor {
     pub(super) conn: Observed,
     pub(super) statements: Statements,
@@ -25,17 +25,17 @@ pub(super) struct Executor {
     pub(super) capture: Arc<Mutex<Capture>>,
     pub(super) watch: Arc<Watch>,
     pub(super) sequences: Arc<Sequences>,
-    /// Whether foreign keys are enforced now, in the open batch.
+    /// Whether foreign keys are currently enforced, including changes in the open batch.
     pub(super) foreign_keys: bool,
-    /// Whether the schema has virtual tables, which hold back what they write.
+    /// Whether the schema has virtual tables, which buffer their writes.
     pub(super) has_virtual_tables: bool,
-    /// Whether another connection may have changed schema and sequences.
+    /// Whether another connection may have changed the schema or sequences.
     pub(super) stale: bool,
     /// Whether the open batch has changed the schema.
     pub(super) schema_changed: bool,
     /// Full-text indexes whose merging made an interactive transaction too large.
     pub(super) to_merge: Vec<String>,
-    /// What the connection's limit on lengths was set for.
+    /// The memory limit from which the connection's length limits were last derived.
     pub(super) lengths_for: u64,
 }
 
@@ -66,7 +66,8 @@ impl Executor {
         Ok(executor)
     }
 
-    /// What is captured; held only between steps of SQLite, for the hook takes it too.
+    /// Locks the capture. Do not hold the lock across SQLite calls that write; the hook takes it
+    /// too.
     pub(super) fn capture(&self) -> MutexGuard<'_, Capture> {
         lock(&self.capture)
     }
@@ -75,24 +76,23 @@ impl Executor {
         self.capture().listen = listen;
     }
 
-    /// Enforces foreign keys from here on, or no longer. Unlike the pragma this works inside of a
-    /// transaction too.
+    /// Turns foreign key enforcement on or off. Unlike the pragma, this works inside a transaction.
     pub(super) fn set_foreign_keys(&mut self, on: bool) -> rusqlite::Result<()> {
         self.conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, on)?;
         if self.foreign_keys != on {
-            // What a statement does, through cascades and the triggers behind them, is another thing now.
+            // Cached statement properties depend on which cascades and triggers run.
             self.statements.forget(&self.conn);
         }
         self.foreign_keys = on;
         Ok(())
     }
 
-    /// Runs one of our own statements, to which no rules apply.
+    /// Runs an internal statement.
     pub(super) fn own(&self, sql: &str) -> rusqlite::Result<()> {
         open::run(&self.conn, sql)
     }
 
-    /// The schema is, or may be, another one.
+    /// Drops everything that was cached from the schema.
     pub(super) fn forget_schema(&mut self) {
         self.statements.forget(&self.conn);
         self.capture().forget_tables();
@@ -108,7 +108,7 @@ impl Executor {
         Ok(())
     }
 
-    /// Looks again at what is kept of schema and sequences.
+    /// Reloads the cached schema flags and sequences.
     pub(super) fn refresh(&mut self) -> rusqlite::Result<()> {
         self.look_for_virtual_tables()?;
         self.sequences = Arc::new(Sequences::read(&self.conn)?);
@@ -119,7 +119,7 @@ impl Executor {
 
 fn install(conn: &mut Connection, capture: &Arc<Mutex<Capture>>) -> rusqlite::Result<Authorizer> {
     let captured = Arc::clone(capture);
-    // The last moment to refuse: a virtual table may write what it held back when SQLite commits.
+    // The last chance to reject stray changes: a virtual table may flush buffered writes at commit.
     conn.commit_hook(Some(move || lock(&captured).stray().is_some()))?;
     Authorizer::install(conn)
 }

@@ -1,10 +1,10 @@
-//! Functions of SQL that SQLite has too, and for which it may take hours.
+//! Replacements for SQLite string functions that can take quadratic time.
 //!
-//! What a statement calls is never interrupted, so no function may take much longer than its values are
-//! long. SQLite's own look for a text, or for one of many characters, at each place anew: a statement of
-//! a hundred bytes makes values of a hundred million, and would keep the copy busy for a day. These take
-//! their place on every connection, and answer the same: what existing files hold in indexes,
-//! generated columns and CHECKs was computed by either.
+//! SQLite cannot interrupt a function call, so its run time must be roughly linear in its input.
+//! The built-in versions restart their search at every position. A 100-byte statement can build 100
+//! MB values and would block the copy for a day. These replacements are installed on every
+//! connection and must return identical results, because indexes, generated columns and CHECK
+//! constraints in existing files may have been computed by either version.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,11 +17,12 @@ pub(super) struct Ends {
     pub(super) right: bool,
 }
 
-/// Where `needle` begins in a text, counted in characters from 1; 0: nowhere.
+/// The 1-based character position of `needle` in `text`, or 0 if it does not occur.
 pub(super) fn position_in_text(text: &[u8], needle: &[u8]) -> usize {
     let at = match needle.first() {
         None => return 1,
-        // No character begins so: it is no UTF-8, and is only looked for where the text begins.
+        // A needle that starts with a continuation byte is invalid UTF-8 and matches only at the
+        // start.
         Some(first) if goes_on(*first) => text.starts_with(needle).then_some(0),
         Some(_) => memmem::find(text, needle),
     };
@@ -29,18 +30,18 @@ pub(super) fn position_in_text(text: &[u8], needle: &[u8]) -> usize {
     at.map_or(0, |at| 1 + characters(at))
 }
 
-/// Where `needle` begins in a BLOB, counted in bytes from 1; 0: nowhere.
+/// The 1-based byte position of `needle` in `blob`, or 0 if it does not occur.
 pub(super) fn position_in_blob(blob: &[u8], needle: &[u8]) -> usize {
     memmem::find(blob, needle).map_or(0, |at| at + 1)
 }
 
-/// How long `text` is with each `pattern` replaced, which is not empty.
+/// The length of `text` after replacing each occurrence of the non-empty `pattern`.
 pub(super) fn replaced_length(text: &[u8], pattern: &[u8], by: &[u8]) -> usize {
     let found = memmem::find_iter(text, pattern).count();
     text.len() - found * pattern.len() + found * by.len()
 }
 
-/// Writes `text` with each `pattern` replaced to `into`, which is as long as [`replaced_length`] says.
+/// Writes `text` with each `pattern` replaced to `into`, whose length must be [`replaced_length`].
 pub(super) fn replace(text: &[u8], pattern: &[u8], by: &[u8], mut into: &mut [u8]) {
     let mut put = |bytes: &[u8]| {
         if let Some((place, rest)) = std::mem::take(&mut into).split_at_mut_checked(bytes.len()) {
@@ -57,7 +58,7 @@ pub(super) fn replace(text: &[u8], pattern: &[u8], by: &[u8], mut into: &mut [u8
     put(&text[from..]);
 }
 
-/// `text` without those of `characters` that it begins and ends with.
+/// Removes any of `characters` from the given ends of `text`.
 pub(super) fn trimmed<'t>(text: &'t [u8], characters: &[u8], ends: Ends) -> &'t [u8] {
     let set = Characters::of(characters);
     let mut rest = text;
@@ -70,15 +71,16 @@ pub(super) fn trimmed<'t>(text: &'t [u8], characters: &[u8], ends: Ends) -> &'t 
     if ends.right { &rest[..set.kept_at_the_end(rest)] } else { rest }
 }
 
-/// Characters as SQLite divides a text that may be no UTF-8: a byte, and those that go on with it, however
-/// many. Sorted, each with its place in the text: the first that fits is taken, for one may begin another.
+/// A sorted set of characters, split as SQLite splits possibly invalid UTF-8: a lead byte plus all
+/// following continuation bytes. Each has its position in the original text. One character may be a
+/// prefix of another, and then the earlier one wins.
 struct Characters<'c>(Vec<(&'c [u8], usize)>);
 
 impl<'c> Characters<'c> {
-    /// Those of a text, up to the first NUL.
+    /// The characters of `text` up to its first NUL.
     fn of(text: &'c [u8]) -> Self {
         let mut rest = before_nul(text);
-        // Each is kept once: a long text may name few.
+        // Deduplicate, since a long text may contain few distinct characters.
         let mut all = BTreeMap::new();
         for place in 0.. {
             let Some((character, behind)) = split_character(rest) else { break };
@@ -88,7 +90,7 @@ impl<'c> Characters<'c> {
         Self(all.into_iter().collect())
     }
 
-    /// Those that `text` begins with, the shortest first: their lengths and places.
+    /// The length and position of each character that is a prefix of `text`, shortest first.
     fn beginning(&self, text: &[u8]) -> impl Iterator<Item = (usize, usize)> {
         let mut like = self.0.as_slice();
         let narrowed = text.iter().enumerate().map_while(move |(at, byte)| {
@@ -100,12 +102,12 @@ impl<'c> Characters<'c> {
         narrowed.filter_map(|(whole, length, place)| whole.then_some((length, place)))
     }
 
-    /// How much of `text` is left without those that it ends with.
+    /// The length of `text` after trimming these characters from its end.
     fn kept_at_the_end(&self, text: &[u8]) -> usize {
         let mut end = text.len();
         while end > 0 {
-            // What ends here is one byte, or all from the last that goes on with none. That is looked at once,
-            // for all of its ends.
+            // A match that ends here is a single byte, or starts at the last non-continuation byte.
+            // Matches from that byte are looked up once for all end positions.
             let start = text[..end].iter().rposition(|byte| !goes_on(*byte)).unwrap_or(0);
             let longer: Vec<_> = match end - start {
                 1 => Vec::new(),
@@ -125,8 +127,8 @@ impl<'c> Characters<'c> {
     }
 }
 
-/// The bytes that hexadecimal digits say, with any of `between` between two of them; `None` if there is
-/// anything else. Each byte is given to `put`.
+/// Decodes hexadecimal digits and passes each byte to `put`. Characters from `between` may separate
+/// the bytes. Returns `None` for any other character.
 pub(super) fn unhex(text: &[u8], between: &[u8], mut put: impl FnMut(u8)) -> Option<()> {
     let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     let mut passed = None;
@@ -148,7 +150,7 @@ fn all_read(mut text: &[u8]) -> BTreeSet<u32> {
     std::iter::from_fn(|| (!text.is_empty()).then(|| read(&mut text))).collect()
 }
 
-/// The next character of a text that is not empty, as SQLite reads it: also of what is no UTF-8.
+/// Consumes the next character of a non-empty text, decoding invalid UTF-8 as SQLite does.
 fn read(text: &mut &[u8]) -> u32 {
     let Some((character, behind)) = split_character(text) else { return 0 };
     *text = behind;
@@ -169,7 +171,7 @@ fn read(text: &mut &[u8]) -> u32 {
     }
 }
 
-/// The bytes of the first character, and those behind it.
+/// Splits off the first character.
 fn split_character(text: &[u8]) -> Option<(&[u8], &[u8])> {
     let (lead, behind) = text.split_first()?;
     let more =
@@ -177,7 +179,6 @@ fn split_character(text: &[u8]) -> Option<(&[u8], &[u8])> {
     Some(text.split_at(1 + more))
 }
 
-/// Whether a byte goes on with the character before it.
 fn goes_on(byte: u8) -> bool {
     byte & 0xc0 == 0x80
 }

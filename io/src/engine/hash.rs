@@ -1,9 +1,9 @@
-//! The hash of a copy's content: what two copies at one position must have in common.
+//! The content hash, which must be equal on all copies at the same log position.
 //!
-//! Everything that a statement can see: the schema in its order, all rows with their rowids, the
-//! tables behind virtual tables, `sqlite_sequence`, the numbers in the header, and whether foreign keys
-//! are enforced. Left out: Quorate's own table, VIRTUAL generated columns, index entries,
-//! and where things lie in the file.
+//! It covers everything that a statement can observe: the schema in order, all rows with their
+//! rowids, shadow tables, `sqlite_sequence`, `user_version`, `application_id` and the foreign key
+//! setting. It excludes Quorate's internal tables, VIRTUAL generated columns, index entries and the
+//! physical file layout.
 
 use blake3::Hasher;
 use quorate_core::engine::{ContentHash, Fault, HashScope};
@@ -15,10 +15,10 @@ use super::errors::fault;
 use super::open::{BEGIN, ROLLBACK, is_ours, read_meta, run};
 use super::tables::{Table, TableError};
 
-/// Rows are hashed in pieces of at least this size.
+/// Encoded values are buffered up to this size before they are hashed.
 const PIECE_BYTES: usize = 64 * 1024;
 
-/// Hashes what is committed, on one state.
+/// Hashes the committed content in one read transaction.
 pub(super) fn content(conn: &Connection) -> Result<ContentHash, Fault> {
     run(conn, BEGIN).map_err(|error| fault(&error))?;
     let hashed = of_open(conn, HashScope::Full);
@@ -56,7 +56,7 @@ fn hash(conn: &Connection, scope: HashScope) -> Result<ContentHash, TableError> 
     Ok(ContentHash { at: meta.at, hash: *sink.hasher.finalize().as_bytes() })
 }
 
-/// The schema; the names of the tables that hold rows.
+/// Hashes the schema and returns the sorted names of the tables that store rows.
 fn schema(conn: &Connection, sink: &mut Sink) -> rusqlite::Result<Vec<String>> {
     let mut names = Vec::new();
     let mut statement = conn.prepare(

@@ -1,8 +1,9 @@
-//! A transaction whose statements come in several calls.
+//! Executes interactive transactions, whose statements arrive in several calls.
 //!
-//! Each statement runs in a savepoint of its own, so that nothing is left of one that fails, whatever
-//! it says of conflicts, and what was captured of it is cut off again. After each, full-text indexes write
-//! what they held back, while somebody listens: the next savepoint would have them do it when nobody does.
+//! Each statement runs in its own savepoint, so a failed one is rolled back completely, whatever
+//! its conflict clause, and its captured effects are discarded. Full-text indexes are flushed after
+//! each statement while capture is on. Otherwise the next savepoint would flush them while it is
+//! off.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -24,21 +25,21 @@ use super::savepoints::{Savepoint, Wish};
 use super::sequences::Sequences;
 use super::statement::ResultBytes;
 
-/// What an interactive transaction has done, and may still take.
+/// The state and remaining budgets of an interactive transaction.
 pub(super) struct Interactive {
     pub(super) limits: SqlLimits,
     pub(super) begun: Instant,
-    /// Of the call that is being carried out.
+    /// The result size budget of the current call.
     results: ResultBytes,
     pub(super) memory: Allowance,
     seen: Seen,
-    /// Statements that ran.
+    /// The number of statements that have succeeded.
     pub(super) count: usize,
     held_back: Vec<HeldBack>,
     pub(super) savepoints: Vec<Savepoint>,
 }
 
-/// What was before a statement, or a savepoint.
+/// The executor's state before a statement or savepoint.
 #[derive(Clone)]
 pub(super) struct Before {
     mark: Mark,
@@ -48,7 +49,7 @@ pub(super) struct Before {
 }
 
 impl Executor {
-    /// SQLite's transaction is open from here on.
+    /// Opens the SQLite transaction.
     pub(super) fn begin_interactive(&mut self, limits: &SqlLimits) -> Result<Interactive, Fault> {
         self.set_lengths_for(limits)?;
         self.capture().start(limits.effect_bytes);
@@ -68,7 +69,8 @@ impl Executor {
         })
     }
 
-    /// Runs statements up to the first that fails. With [`Stepped::lost`] SQLite has no transaction open.
+    /// Runs statements until one fails. If [`Stepped::lost`] is set, SQLite rolled back the
+    /// transaction.
     pub(super) fn step(
         &mut self,
         open: &mut Interactive,
@@ -134,7 +136,8 @@ impl Executor {
                 let indexes = self.indexes_of(overfull)?;
                 let error = naming(error, &indexes);
                 if !indexes.is_empty() {
-                    // Not here: what is merged now would be undone with this transaction.
+                    // Merge in the next transaction; a merge here would be rolled back with this
+                    // one.
                     self.to_merge = indexes;
                 }
                 Ok(Err(error))
@@ -161,18 +164,22 @@ impl Executor {
         Ok(rows)
     }
 
-    /// A statement that takes no time is not interrupted; after the end none is begun.
+    /// Fails if the time limit has passed. Needed because very short statements are never
+    /// interrupted.
     pub(super) fn check_time(&self, limits: &SqlLimits) -> Result<(), Stop> {
         match self.watch.is_late() {
             false => Ok(()),
             true => Err(refusal(
                 SqlErrorKind::Timeout,
-                format!("the transaction was open for longer than {} ms", limits.time_ms),
+                format!(
+                    "the transaction timed out: it was open for longer than {} ms",
+                    limits.time_ms
+                ),
             )),
         }
     }
 
-    /// What there is now, to go back to.
+    /// Captures the current state, for a later rollback.
     pub(super) fn here(&self) -> Before {
         Before {
             mark: self.capture().here(),
@@ -182,7 +189,7 @@ impl Executor {
         }
     }
 
-    /// Undoes one statement, if SQLite has not undone all of them.
+    /// Rolls back one statement, unless SQLite has already rolled back the whole transaction.
     fn take_back(&mut self, memory: &mut Allowance, before: Before) -> Result<(), Fault> {
         self.go_back(memory, before, |executor| match executor.conn.is_autocommit() {
             true => Ok(()),
@@ -193,7 +200,7 @@ impl Executor {
         })
     }
 
-    /// Forgets what has come since, and has SQLite undo it.
+    /// Restores the executor's state to `before`, and calls `undo` to roll back in SQLite.
     pub(super) fn go_back(
         &mut self,
         memory: &mut Allowance,
@@ -213,8 +220,8 @@ impl Executor {
         Ok(())
     }
 
-    /// What the end demands is looked at, and what was captured is taken. `foreign_keys`: whether they
-    /// were enforced before it.
+    /// Runs the final checks and takes the captured effects. `foreign_keys` is the setting from
+    /// before the transaction.
     pub(super) fn finish(
         &mut self,
         mut open: Interactive,

@@ -1,11 +1,11 @@
-//! Merging full-text indexes apart from the rows that are put into them.
+//! Merges full-text index segments separately from the writes that trigger a merge.
 //!
-//! FTS5 writes what a transaction adds as a new segment, and now and then merges segments, within
-//! whatever write comes then. What that rewrites may be as large as the index, and larger than an entry: then
-//! no write to the index would ever fit again. So the index is merged first, in steps. Of a merge the
-//! statement travels and not what it rewrites, for that follows from the index alone, which is the same to
-//! the byte on every copy. A write that does not fit even then is run with FTS5's own merging held back;
-//! what it leaves is merged before a later one.
+//! FTS5 adds a segment per transaction and occasionally merges segments during a later write. A
+//! merge can rewrite the whole index and exceed the size of a log entry, after which no write to
+//! the index would ever fit. In that case the index is merged first, in steps. A merge is
+//! replicated as its SQL statement, not as rows, because its result depends only on the index,
+//! which is byte-identical on all copies. A write that still does not fit runs with automatic
+//! merging disabled, and its segments are merged before a later write.
 
 use std::time::Instant;
 
@@ -20,17 +20,17 @@ use super::ffi::memory;
 use super::open::{BACK, RELEASE, SAVEPOINT};
 use super::tables::quoted;
 
-/// So many pages, of 4 KiB where nobody has said otherwise, one step writes: some tenths of a second.
+/// Pages (4 KiB by default) written per merge step. A step takes a few hundred milliseconds.
 const STEP_PAGES: u32 = 4_000;
-/// FTS5 merges at the latest when a level has so many segments: the most that it can be told.
+/// The largest `crisismerge` value: the number of segments on a level that forces a merge.
 const SEGMENTS_MAX: i64 = 1_999;
-/// Another connection's changes of an index are noticed, but not those that came as rows through the
-/// same one: the index is opened anew.
+/// Makes the connection reopen its indexes. FTS5 notices changes by other connections, but not rows
+/// that the same connection wrote to its shadow tables.
 const ANEW: &str = "PRAGMA writable_schema = RESET";
 
 impl Executor {
-    /// What may be full-text indexes that the current transaction wrote, if it failed because its effects
-    /// fit no entry; to be looked up by [`Self::indexes_of`] when it is undone.
+    /// If the current transaction failed for being too large, the tables it wrote that may be
+    /// full-text indexes. Filter them with [`Self::indexes_of`] after the rollback.
     pub(super) fn overfull(&self, error: &SqlError) -> Vec<String> {
         if error.kind == SqlErrorKind::TooLarge && self.has_virtual_tables {
             self.capture().overfull()
@@ -39,7 +39,7 @@ impl Executor {
         }
     }
 
-    /// Those of the names that are full-text indexes: SQLite knows their `…_data` as a part of them.
+    /// Keeps the names that are full-text indexes, which have a `…_data` shadow table.
     pub(super) fn indexes_of(&self, names: Vec<String>) -> Result<Vec<String>, Fault> {
         let is_part = "SELECT EXISTS (SELECT 1 FROM pragma_table_list(?1 || '_data')
                        WHERE schema = 'main' AND type = 'shadow')";
@@ -53,8 +53,8 @@ impl Executor {
         Ok(indexes)
     }
 
-    /// One step for the first of these indexes that needs it, as a part of the open batch. Whether
-    /// there was any.
+    /// Runs one merge step in the open batch, for the first index that needs it. Returns whether
+    /// anything was merged.
     pub(super) fn merge(&mut self, indexes: &[String], limits: &SqlLimits) -> Result<bool, Fault> {
         for index in indexes {
             if self.merge_one(&quoted(index), limits)? {
@@ -71,7 +71,7 @@ impl Executor {
         let before = self.conn.total_changes();
         let ran = memory::limited(limits.memory_bytes, || self.conn.execute(&sql, []));
         self.listen(Listen::Closed);
-        // FTS5 says so: with fewer than two changes there was nothing to merge.
+        // As documented for FTS5, fewer than two changes mean that there was nothing to merge.
         let merged = ran.is_ok() && self.conn.total_changes() - before >= 2;
         if !merged {
             self.own(BACK).map_err(|error| fault(&error))?;
@@ -83,8 +83,8 @@ impl Executor {
         Ok(merged)
     }
 
-    /// In an interactive transaction that begins: merges to the end what made an earlier one too large, and
-    /// holds back further merging.
+    /// At the start of an interactive transaction, merges the indexes that made an earlier one too
+    /// large, then disables their automatic merging.
     pub(super) fn merge_first(
         &mut self,
         begun: Instant,
@@ -94,7 +94,8 @@ impl Executor {
         let indexes = self.indexes_of(names)?;
         let mut merged = self.merge(&indexes, limits)?;
         if merged {
-            // Until nothing is found to do, for this transaction may be undone, and its merges with it.
+            // Keep them listed until no work is left, because this transaction's merges may be
+            // rolled back.
             self.to_merge.clone_from(&indexes);
         }
         while merged && begun.elapsed().as_millis() < u128::from(limits.time_ms / 2) {
@@ -106,7 +107,8 @@ impl Executor {
         })
     }
 
-    /// Has these indexes merge nothing by themselves from here on, as a part of the transaction.
+    /// Disables automatic merging for these indexes within the transaction, and returns their
+    /// settings.
     pub(super) fn hold_back_merging(&mut self, indexes: &[String]) -> Result<Vec<HeldBack>, Stop> {
         let mut held_back = Vec::with_capacity(indexes.len());
         for index in indexes {
@@ -131,7 +133,7 @@ impl Executor {
         Ok(held_back)
     }
 
-    /// At the end of the transaction: they merge as before.
+    /// Restores the merge settings at the end of the transaction.
     pub(super) fn allow_merging(
         &mut self,
         held_back: &[HeldBack],
@@ -141,7 +143,7 @@ impl Executor {
             let by = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage = ?1";
             let name = self.conn.query_row(by, [of.root], |row| row.get::<_, String>(0)).optional();
             let name = name.map_err(|error| stop(&error))?;
-            // It may have been dropped meanwhile.
+            // The index may have been dropped meanwhile.
             if let Some(index) = name.as_deref().and_then(|name| name.strip_suffix("_config")) {
                 self.configure(&quoted(index), of.automerge, of.crisismerge)?;
             }
@@ -165,25 +167,27 @@ impl Executor {
     }
 }
 
-/// A full-text index that merges nothing by itself for the time of a transaction.
+/// The saved settings of a full-text index whose automatic merging is disabled.
 #[derive(Debug)]
 pub(super) struct HeldBack {
-    /// The first page of the table with its configuration: that stays when it is renamed.
+    /// The root page of its config table, which identifies the index across renames.
     root: i64,
-    /// What it is configured to, or FTS5's own measure.
+    /// The configured value, or the FTS5 default.
     automerge: i64,
     crisismerge: i64,
 }
 
-/// Says what to do where an index cannot be left out of the account.
+/// Adds advice to a "too large" error that involves a full-text index.
 pub(super) fn naming(mut error: SqlError, indexes: &[String]) -> SqlError {
     if let Some(index) = indexes.first() {
         let name = quoted(index);
         error.message = format!(
-            "the effects of the transaction, on the full-text index {index} too, are larger than an entry \
-             may be: split it. Instead of 'optimize' merge in steps, each a transaction: INSERT INTO \
-             {name}({name}, rank) VALUES('merge', -300). Instead of 'rebuild' index a range of rows in each: \
-             INSERT INTO {name}(rowid, …) SELECT rowid, … WHERE rowid BETWEEN … AND …"
+            "transaction is too large: its changes, including those to the full-text index \
+             {index}, exceed the maximum log entry size; split it into smaller transactions. \
+             Instead of 'optimize', merge in steps, one per transaction: INSERT INTO \
+             {name}({name}, rank) VALUES('merge', -300). Instead of 'rebuild', index one range of \
+             rows per transaction: INSERT INTO {name}(rowid, …) SELECT rowid, … WHERE rowid \
+             BETWEEN … AND …"
         );
     }
     error

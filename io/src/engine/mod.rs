@@ -1,58 +1,62 @@
-//! The database engine: one copy of one shard in SQLite.
+//! The SQL engine: one copy of one shard, stored in SQLite.
 //!
-//! [`SqliteEngine`] is the writer of a copy, [`SqliteReader`] reads beside it, [`Syncer`] makes it durable,
-//! [`snapshot_to`] copies it, [`Pinned`] reads its file as it lies. What they promise is said in [`quorate_core::engine`].
+//! [`SqliteEngine`] is a copy's writer, and [`SqliteReader`] reads concurrently with it. [`Syncer`]
+//! makes the copy durable, [`snapshot_to`] duplicates it, and [`Pinned`] reads its raw file. The
+//! contract that they implement is in [`quorate_core::engine`].
 //!
-//! # What travels
+//! # What is replicated
 //!
-//! SQLite tells of every row that it changes, in order, through its *preupdate hook*. The effects of
-//! a batch are these changes: which row of which table, by its rowid, gets which values. Another
-//! copy does the same to the same rows. So whatever decides the values (`random()`, the clock,
-//! triggers, cascades, conflict clauses) runs once. Each copy computes generated columns and index
+//! SQLite reports every row change, in order, through its *preupdate hook*. These changes are the
+//! *effects* of a batch: the table, the rowid and the new values. Other copies make the same
+//! changes to the same rows, so whatever determines the values (`random()`, the clock, triggers,
+//! cascades, conflict clauses) runs only once. Each copy computes generated columns and index
 //! entries itself; `docs/internals/replication.md` explains how they are kept equal.
 //!
-//! SQLite's session extension, made for the like, does not do: it names a row by its primary key
-//! where there is one that is not the rowid, and never carries such a row's rowid, so the copies' rowids
-//! part at once (and everything that refers to them: full-text indexes, `last_insert_rowid()`,
-//! `SELECT rowid`); it forgets rows with a NULL in the key; it
-//! reorders changes and must then untie knots of UNIQUE values; it cannot see past a DROP.
+//! SQLite's session extension is not suitable. It identifies a row by its primary key and does not
+//! carry the rowid when the two differ, so rowids would diverge, along with everything that uses
+//! them (full-text indexes, `last_insert_rowid()`, `SELECT rowid`). It also ignores rows with a
+//! NULL key, reorders changes, which causes UNIQUE conflicts, and cannot handle DROP.
 //!
-//! - **Schema changes** travel as SQL, in their place among the rows, and are run again. A new
-//!   table travels as the schema holds it, and with its rows if it was made `AS SELECT`.
-//!   An `ALTER TABLE` that changes only schema text travels as the resulting text.
-//! - **`sqlite_sequence`** is read before and after a transaction; what differs travels.
-//! - **ANALYZE** depends on the form of the file: the tables that it fills travel.
-//! - **Virtual tables** (`fts5`, `rtree`) keep their content in ordinary tables, whose rows travel. Where
-//!   merging the segments of a full-text index would make a write to it too large, the index is merged
-//!   first, and that travels as SQL.
-//! - **`PRAGMA foreign_keys`** is a property of the database, not of a connection: it holds from the
-//!   statement on, also inside of a transaction, until another one changes it, on every copy. A new
-//!   database enforces foreign keys. `PRAGMA defer_foreign_keys` holds until its transaction ends.
-//! - `PRAGMA user_version` and `application_id` travel as SQL.
+//! - **Schema changes** are replicated as SQL, in order with the row changes. A new table is
+//!   replicated as its stored definition, plus its rows if it was created `AS SELECT`. An `ALTER
+//!   TABLE` that changes only schema text is replicated as the resulting text.
+//! - **`sqlite_sequence`** is read before and after a transaction, and the difference is
+//!   replicated.
+//! - **ANALYZE** depends on the physical layout, so the resulting statistics tables are replicated.
+//! - **Virtual tables** (`fts5`, `rtree`) are replicated through the rows of their shadow tables.
+//!   If merging a full-text index would make a write too large, the merge runs first and is
+//!   replicated as SQL.
+//! - **`PRAGMA foreign_keys`** is a property of the database, not of a connection. It takes effect
+//!   immediately, even inside a transaction, and stays in effect on every copy. A new database
+//!   enforces foreign keys. `PRAGMA defer_foreign_keys` lasts until its transaction ends.
+//! - `PRAGMA user_version` and `application_id` are replicated as SQL.
 //!
-//! `INSERT INTO b SELECT * FROM a` is always done row by row, so that each is told of. Where the tables have
-//! generated columns it therefore has to name the others, as SQLite asks of any other `INSERT`.
+//! `INSERT INTO b SELECT * FROM a` always runs row by row, so that each row is captured. If the
+//! tables have generated columns it must therefore list the other columns, like any other `INSERT`.
 //!
-//! Inside an interactive transaction there may be savepoints, one within the other.
+//! Interactive transactions support nested savepoints.
 //!
-//! Refused by name: what begins or ends a transaction; `VACUUM`, `ATTACH`, `DETACH`; temporary
-//! tables; other virtual tables, `dbstat` among them; pragmas that change the file or a connection; tables
-//! whose columns hide the rowid; anything named `_quorate…`, and foreign keys that refer to that.
+//! These are rejected with a specific error: statements that begin or end a transaction; `VACUUM`,
+//! `ATTACH` and `DETACH`; temporary tables; other virtual tables, including `dbstat`; pragmas that
+//! change the file or a connection; tables whose columns hide the rowid; and objects named
+//! `_quorate…` or foreign keys that refer to them.
 //!
 //! # `DESCRIBE`
 //!
-//! `DESCRIBE statement` tells what a statement is, without running it: whether it writes, its columns, its
-//! parameters. It may be asked wherever a statement may be run; no values are given for it.
+//! `DESCRIBE statement` reports whether a statement writes, its columns and its parameters, without
+//! running it. It is allowed wherever a statement is, and takes no parameter values.
 //!
 //! # Limits
 //!
-//! Time is looked at every few thousand steps of SQLite's machine, and a step that reads a whole table, as
-//! `count(*)` does, is interrupted by a thread that looks after all connections; a single call of a function is
-//! not. So that none takes hours for what memory allows, `instr`, `replace`, `unhex` and the `trim`
-//! family are the engine's own, and the patterns of `LIKE` and `GLOB` are bounded. Memory is counted for all that SQLite takes on the
-//! thread during the transaction, its page cache included, so a limit below some MiB refuses
-//! ordinary work. A result's rows are counted apart from that. Lengths of values, SQL and
-//! rows are bounded; what is too long is named in the error.
+//! The time limit is checked every few thousand VM instructions. A watchdog thread interrupts
+//! single instructions that scan a whole table, such as `count(*)`. A function call cannot be
+//! interrupted, so `instr`, `replace`, `unhex` and the `trim` family are replaced by faster
+//! versions, and `LIKE` and `GLOB` patterns are limited in length.
+//!
+//! The memory limit covers everything that SQLite allocates on the thread during a transaction,
+//! including its page cache, so a limit below a few MiB rejects ordinary work. Result rows have a
+//! separate limit. Values, SQL text and rows are limited in length, and the error says which limit
+//! was exceeded.
 
 mod adopt;
 mod apply;
@@ -127,23 +131,24 @@ pub(crate) use user_rows::user_content;
 pub use view::{Hashing, View};
 pub(crate) use watchdog::prepare as prepare_watchdog;
 
-/// Whether something is open.
+/// The engine's transaction state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
     Idle,
     /// An interactive transaction is open.
     Interactive,
-    /// Executed, neither committed nor forgotten.
+    /// A batch has been executed and awaits commit or rollback.
     Open,
-    /// A call has failed: what is in memory may not be what is in the file.
+    /// A call failed, so in-memory state may not match the file. The engine must be reopened.
     Failed,
 }
 
-/// The writer of one copy in one SQLite file.
+/// The writer of one copy, which is one SQLite file.
 ///
-/// It holds several connections: one runs transactions and captures, one applies effects (with
-/// triggers and foreign keys off, and apart from the first because full-text indexes remember what they
-/// wrote themselves), one reads for the content hash, one syncs.
+/// It has four connections: the executor runs transactions and captures their effects, the applier
+/// applies effects, one reads metadata and hashes the content, and one syncs. The applier has
+/// triggers and foreign keys off, and is separate from the executor because full-text indexes cache
+/// state per connection.
 pub struct SqliteEngine {
     path: PathBuf,
     executor: Executor,
@@ -152,30 +157,30 @@ pub struct SqliteEngine {
     syncer: Syncer,
     meta: Meta,
     state: State,
-    /// What goes with [`State::Interactive`].
+    /// Set in [`State::Interactive`].
     interactive: Option<Interactive>,
     /// Set in [`State::Open`] if the applier holds the batch instead of the executor.
     normalized: Option<Normalized>,
-    /// The executor has changed the schema that the applier knows.
+    /// The executor has changed the schema since the applier last loaded it.
     others_stale: bool,
     cached: Cached,
 }
 
 impl SqliteEngine {
-    /// Makes a new, empty copy in the file `path`.
+    /// Creates an empty copy at `path`.
     ///
     /// # Errors
-    /// There is such a file, or one that SQLite would take for its WAL; or it cannot be written.
+    /// The file, or a WAL for it, already exists; or it cannot be written.
     pub fn create(path: &Path) -> Result<Self, Fault> {
         open::create(path)?;
         Self::open(path)
     }
 
-    /// Opens a copy. What was not committed is gone; what was committed, and is durable, is there. All that
-    /// is there is durable from then on.
+    /// Opens a copy. Uncommitted changes are gone, and durable commits are present. Everything that
+    /// the copy contains is durable when this returns.
     ///
     /// # Errors
-    /// There is no such file, it is no copy, it is damaged, or it cannot be written.
+    /// The file is missing, is not a copy, is corrupt, or cannot be written.
     pub fn open(path: &Path) -> Result<Self, Fault> {
         let cached = Cached::new();
         let first = open::connect_plainly(path, Role::Applier)?;
@@ -197,28 +202,30 @@ impl SqliteEngine {
         })
     }
 
-    /// The same, when the disk has failed the engine before. Somebody may still read the copy.
+    /// Reopens a copy after a disk error, while readers may still have it open.
     ///
     /// # Errors
-    /// As of [`SqliteEngine::open`]; and while somebody reads it, if pages of it may not be on the disk.
+    /// As for [`SqliteEngine::open`]. Also fails while readers have the copy open, if checkpointed
+    /// pages may not have reached the disk.
     pub fn open_after_a_fault(path: &Path) -> Result<Self, Fault> {
         if wal::is_partly_moved(path)? {
             return Err(Fault::Io(format!(
-                "{}: the disk may have lost pages of it; the copy is opened as soon as nobody reads it",
+                "{}: checkpointed pages may not have reached the disk; the copy will be reopened \
+                 once all readers have closed it",
                 path.display()
             )));
         }
         Self::open(path)
     }
 
-    /// The file of the copy.
+    /// The path of the database file.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Once `closing` is set statements are stopped, as those that take too long, and so is the applying of
-    /// entries, for the index that one makes may take as long here.
+    /// Interrupts running statements once `closing` is set. Also interrupts applying, which can be
+    /// slow when an entry builds an index.
     ///
     /// # Errors
     /// A [`Fault`].
@@ -227,23 +234,22 @@ impl SqliteEngine {
         self.applier.ends_with(closing).map_err(|error| fault(&error))
     }
 
-    /// A new reader of this copy.
+    /// Opens a new reader for this copy.
     ///
     /// # Errors
-    /// It cannot be opened.
+    /// The file cannot be opened.
     pub fn reader(&self) -> Result<SqliteReader, Fault> {
         SqliteReader::open(&self.path)
     }
 
-    /// Gives back the pages of the file that are kept in memory, some 70 MB at most, and empties the WAL. They are
-    /// read again when they are needed.
+    /// Releases the page caches (at most about 70 MB) and truncates the WAL. For idle copies.
     ///
     /// # Errors
-    /// A [`Fault`], as of [`Engine::sync`].
+    /// A [`Fault`], as for [`Engine::sync`].
     pub fn rest(&mut self) -> Result<(), Fault> {
         let conns: [&Connection; 3] = [&self.executor.conn, &self.applier.conn, &self.viewer];
         for conn in conns {
-            // It has no way to fail.
+            // This call cannot fail.
             let _ = conn.release_memory();
         }
         watchdog::tidy_up();
@@ -254,38 +260,38 @@ impl SqliteEngine {
         self.checked(rested)
     }
 
-    /// Whether those who read are to wait until the WAL is emptied.
+    /// Whether the WAL is so large that new reads should wait until it is truncated.
     #[must_use]
     pub fn is_overgrown(&self) -> bool {
         self.syncer.is_overgrown()
     }
 
-    /// What is committed in the copy now, to be hashed beside the writer.
+    /// Opens a view of the committed state, which can be hashed concurrently with writes.
     ///
     /// # Errors
-    /// It cannot be opened.
+    /// The file cannot be opened.
     pub fn view(&self, scope: HashScope) -> Result<View, Fault> {
         View::open(&self.path, scope)
     }
 
-    /// Fails if the engine is not in the state that a call needs.
+    /// Returns a misuse fault unless the engine is in the state `wanted`.
     fn expect(&self, call: &'static str, wanted: State) -> Result<(), Fault> {
         if self.state == wanted {
             return Ok(());
         }
         let state = match self.state {
-            State::Idle => "nothing is open",
+            State::Idle => "no transaction is open",
             State::Interactive => "an interactive transaction is open",
             State::Open => "a batch is open",
-            State::Failed => "it has failed and must be opened again",
+            State::Failed => "the engine has failed and must be reopened",
         };
         Err(Fault::Misuse { call, state })
     }
 
-    /// Passes a result on; after a fault only reopening helps.
+    /// Returns `result`. On a fault, also rolls back and marks the engine as failed.
     fn checked<T>(&mut self, result: Result<T, Fault>) -> Result<T, Fault> {
         if result.is_err() {
-            // The fault is what counts; what cannot be undone now is undone by reopening.
+            // Report the original fault. Reopening rolls back anything that fails here.
             let _ = self.executor.undo();
             let _ = self.applier.rollback();
             self.state = State::Failed;
@@ -313,7 +319,7 @@ impl SqliteEngine {
     fn commit_fault(&self, error: &rusqlite::Error) -> Fault {
         match self.executor.capture().stray() {
             Some(table) => Fault::Io(format!(
-                "table {table} was changed after the effects were taken: the commit is refused"
+                "commit refused: table {table} was changed after the effects were captured"
             )),
             None => fault(error),
         }
@@ -393,7 +399,7 @@ impl Engine for SqliteEngine {
     fn step(&mut self, statements: &Transaction) -> Result<Stepped, Fault> {
         self.expect("step", State::Interactive)?;
         let Some(mut interactive) = self.interactive.take() else {
-            unreachable!("it goes with the state");
+            unreachable!("the interactive state is set while a transaction is open");
         };
         let result = self.executor.step(&mut interactive, statements);
         let stepped = self.checked(result)?;
@@ -410,7 +416,7 @@ impl Engine for SqliteEngine {
     fn finish(&mut self) -> Result<Executed, Fault> {
         self.expect("finish", State::Interactive)?;
         let Some(interactive) = self.interactive.take() else {
-            unreachable!("it goes with the state");
+            unreachable!("the interactive state is set while a transaction is open");
         };
         let result = self.executor.finish(interactive, self.meta.foreign_keys);
         let result = result.and_then(|done| self.normalize(done, &[]));
@@ -424,7 +430,7 @@ impl Engine for SqliteEngine {
         if at.index <= self.meta.at.index {
             return Err(Fault::Misuse {
                 call: "commit",
-                state: "the copy has that position or a later one",
+                state: "the copy is already at or past that position",
             });
         }
         let result = self.commit_at(at, notes);

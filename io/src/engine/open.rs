@@ -1,8 +1,8 @@
-//! Opening the connections of a copy, and the one table in it that is Quorate's.
+//! Opens and configures the connections of a copy, and accesses Quorate's internal tables in it.
 //!
-//! A copy is read and written in WAL mode. Commits do not wait for the disk (`synchronous =
-//! NORMAL`, no checkpoint at a commit): what they hold is durable in the shard's log, and
-//! [`super::Syncer`] says up to where it is durable in the file.
+//! A copy uses WAL mode. Commits do not wait for the disk (`synchronous = NORMAL`, no automatic
+//! checkpoints), because their content is already durable in the shard's log. [`super::Syncer`]
+//! reports how far the file itself is durable.
 
 use std::ffi::OsString;
 use std::fs::OpenOptions;
@@ -22,20 +22,20 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 use super::errors::fault;
 use super::ffi::{functions, memory};
 
-/// A table that is Quorate's: a row with what belongs to the copy and not to its content.
+/// The internal table whose single row holds the copy's format, log position and settings.
 pub(super) const META: &str = "_quorate_meta";
-/// The other one: what the shard remembers with the content.
+/// The internal table of the shard's metadata records, such as sessions.
 pub(super) const NOTES: &str = "_quorate_notes";
 pub(super) const MAKE_NOTES: &str =
     "CREATE TABLE _quorate_notes(key INTEGER PRIMARY KEY, value BLOB NOT NULL)";
-/// The form of both.
+/// The format version of both internal tables.
 pub(super) const FORMAT: i64 = 2;
-/// Columns that a table may have; of a result that holds its rowid too, one more.
+/// Maximum number of columns in a table. Internal queries that add the rowid allow one more.
 pub(super) const COLUMNS_MAX: i32 = 2_000;
-/// Bytes of a pattern of `LIKE` or `GLOB`. Each place of a text may cost as many steps, and none of them is
-/// interrupted. One that spells out the digits of a SHA-512 has 1408.
+/// Maximum length of a `LIKE` or `GLOB` pattern. Matching can take this many uninterruptible steps
+/// per character of text. A pattern that spells out the digits of a SHA-512 needs 1,408 bytes.
 const LIKE_BYTES_MAX: i32 = 2048;
-/// How long one connection waits for another of the same process.
+/// How long a connection waits for a lock held by another connection in this process.
 const BUSY: Duration = Duration::from_secs(5);
 
 pub(super) const READ_META: &str =
@@ -47,7 +47,8 @@ const PUT_NOTE: &str = "INSERT INTO _quorate_notes VALUES(?1, ?2) \
                         ON CONFLICT(key) DO UPDATE SET value = excluded.value";
 const DROP_NOTE: &str = "DELETE FROM _quorate_notes WHERE key = ?1";
 pub(super) const BEGIN: &str = "BEGIN";
-/// Of whoever writes: it waits for a checkpoint of others, where a transaction that has read already would fail.
+/// Writers take the lock up front. That waits for a concurrent checkpoint, whereas upgrading a read
+/// transaction would fail.
 pub(super) const BEGIN_WRITING: &str = "BEGIN IMMEDIATE";
 pub(super) const COMMIT: &str = "COMMIT";
 pub(super) const ROLLBACK: &str = "ROLLBACK";
@@ -56,8 +57,8 @@ pub(super) const RELEASE: &str = "RELEASE _quorate";
 pub(super) const BACK: &str = "ROLLBACK TO _quorate";
 pub(super) const FLUSH: &str = "SAVEPOINT _quorate_flush";
 pub(super) const FLUSHED: &str = "RELEASE _quorate_flush";
-/// Statements of ours that are kept compiled. The same text from outside must be compiled anew, for
-/// these were compiled without the rules.
+/// Internal statements in the statement cache. They were compiled without the authorizer's checks,
+/// so a client statement with the same text must be recompiled.
 pub(super) const OWN: [&str; 14] = [
     BEGIN_WRITING,
     READ_META,
@@ -75,12 +76,12 @@ pub(super) const OWN: [&str; 14] = [
     FLUSHED,
 ];
 
-/// Whether a table is Quorate's.
+/// Whether `table` is one of Quorate's internal tables.
 pub(super) fn is_ours(table: &str) -> bool {
     table == META || table == NOTES
 }
 
-/// What belongs to the copy and not to its content.
+/// The copy's log position and settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Meta {
     pub(super) at: Position,
@@ -98,16 +99,16 @@ pub(super) enum Role {
     Reader,
 }
 
-/// Makes a new, empty copy at `path`.
+/// Creates an empty copy at `path`.
 ///
 /// # Errors
-/// There is something already, or it cannot be written.
+/// The file or its WAL already exists, or it cannot be written.
 pub(super) fn create(path: &Path) -> Result<(), Fault> {
     memory::install().map_err(|reason| Fault::Io(reason.into()))?;
-    // An old WAL beside a new file would be taken for its own.
+    // SQLite would attach a leftover WAL to the new file.
     for path in [with_suffix(path, "-wal"), with_suffix(path, "-shm"), path.to_owned()] {
         match path.symlink_metadata() {
-            Ok(_) => return Err(Fault::Io(format!("{} exists already", path.display()))),
+            Ok(_) => return Err(Fault::Io(format!("{} already exists", path.display()))),
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(io_fault(&path, &error)),
         }
@@ -123,7 +124,7 @@ pub(super) fn create(path: &Path) -> Result<(), Fault> {
     sync_directory(path)
 }
 
-/// Makes [`META`], at no position, and [`NOTES`], empty.
+/// The script that creates [`META`], with no log position, and an empty [`NOTES`].
 pub(super) fn make_meta() -> String {
     format!(
         "BEGIN;
@@ -136,27 +137,27 @@ pub(super) fn make_meta() -> String {
     )
 }
 
-/// Opens an existing file for one purpose.
+/// Opens and configures a connection to an existing file.
 ///
 /// # Errors
-/// It is not there, is no database, or its directory cannot be written.
+/// The file is missing or is not a database, or its directory is not writable.
 pub(super) fn connect(path: &Path, role: Role) -> Result<Connection, Fault> {
     let conn = connect_plainly(path, role)?;
     configure(&conn, role).map_err(|error| fault(&error))?;
     Ok(conn)
 }
 
-/// Moves all that is in the WAL of a copy into the file itself; whether it has: somebody may still read it.
+/// Checkpoints the whole WAL into the database file. Returns false if a reader prevented that.
 ///
 /// # Errors
-/// It cannot be opened, or written.
+/// The file cannot be opened or written.
 pub(crate) fn settle(path: &Path) -> Result<bool, Fault> {
     let conn = connect_plainly(path, Role::Applier)?;
     let busy = conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, i64>(0));
     busy.map(|busy| busy == 0).map_err(|error| fault(&error))
 }
 
-/// The same, without having looked into the file.
+/// Opens a connection without configuring it or reading the file.
 pub(super) fn connect_plainly(path: &Path, role: Role) -> Result<Connection, Fault> {
     memory::install().map_err(|reason| Fault::Io(reason.into()))?;
     let access = match role {
@@ -176,11 +177,11 @@ fn configure(conn: &Connection, role: Role) -> rusqlite::Result<()> {
     conn.busy_timeout(BUSY)?;
     functions::install(conn)?;
     if role != Role::Applier {
-        // What the executor of another version accepted must be computed here too.
+        // The applier has no limit: it must evaluate whatever another version's executor accepted.
         conn.set_limit(Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH, LIKE_BYTES_MAX)?;
     }
     if role != Role::Reader {
-        // A file that is in WAL mode stays so; a new one becomes so here.
+        // WAL mode is persistent, so this changes only a new file.
         conn.query_row("PRAGMA journal_mode = WAL", [], |_| Ok(()))?;
         conn.execute_batch("PRAGMA synchronous = NORMAL; PRAGMA wal_autocheckpoint = 0")?;
     }
@@ -191,14 +192,14 @@ fn configure(conn: &Connection, role: Role) -> rusqlite::Result<()> {
         Role::Executor => {
             conn.execute_batch(&cache(share()))?;
             conn.set_limit(Limit::SQLITE_LIMIT_COLUMN, COLUMNS_MAX)?;
-            // Tables behind virtual tables, and the schema itself, only change through SQLite.
+            // Forbid direct writes to shadow tables and the schema.
             conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
         }
         Role::Applier => {
-            // What they do has travelled as rows already.
+            // The results of triggers and foreign key actions are already part of the effects.
             conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false)?;
             conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, false)?;
-            // What the executor accepted is not judged again.
+            // The owner has already evaluated CHECK constraints.
             conn.execute_batch(&cache(share()))?;
             conn.execute_batch("PRAGMA ignore_check_constraints = ON")?;
         }
@@ -211,21 +212,21 @@ fn configure(conn: &Connection, role: Role) -> rusqlite::Result<()> {
     Ok(())
 }
 
-/// What the connections of all copies that write keep of their files in memory, at most: two of each copy.
+/// Upper limit on the total page cache of all writing connections. Each copy has two.
 const CACHES_KIB_MAX: u64 = 1024 * 1024;
-/// They take such a part of the memory that there is for this process.
+/// Those caches use at most this fraction (1/n) of the memory available to the process.
 const CACHES_PART: u64 = 4;
-/// What each keeps at least, if it has so much, and at most.
+/// The range of cache sizes for one writing connection.
 const CACHE_KIB: RangeInclusive<u64> = 1024..=32 * 1024;
-/// What each keeps that only reads.
+/// The maximum cache size of a read-only connection.
 const READER_KIB: u64 = 8 * 1024;
 
-/// How many copies are open.
+/// The number of open copies.
 static COPIES: AtomicU64 = AtomicU64::new(0);
 
-/// A copy that is open: with hundreds of them each keeps less of its file in memory.
+/// A copy's share of the page cache budget. The more copies are open, the smaller each share.
 pub(super) struct Cached {
-    /// What each of its connections was told to keep.
+    /// The cache size currently configured for each of its writing connections.
     kib: u64,
 }
 
@@ -235,7 +236,7 @@ impl Cached {
         Self { kib: share() }
     }
 
-    /// Tells these connections if the share of each is quite another by now.
+    /// Resizes the connections' caches if the share has changed by a factor of two or more.
     pub(super) fn adjust(&mut self, conns: [&Connection; 2]) -> rusqlite::Result<()> {
         let share = share();
         if share * 2 <= self.kib || self.kib * 2 <= share {
@@ -252,7 +253,7 @@ impl Drop for Cached {
     }
 }
 
-/// How much of its file a connection that writes keeps in memory.
+/// The current cache size in KiB for one writing connection.
 fn share() -> u64 {
     static ALL: OnceLock<u64> = OnceLock::new();
     let all = *ALL.get_or_init(|| {
@@ -263,13 +264,13 @@ fn share() -> u64 {
     share.clamp(*CACHE_KIB.start(), *CACHE_KIB.end())
 }
 
-/// Has a connection keep so much of the file in memory.
+/// The pragma that sets a connection's cache size.
 fn cache(kib: u64) -> String {
     format!("PRAGMA cache_size = -{kib}")
 }
 
-/// How much memory there is for this process: all of the machine's, or what its control group may use, or one around
-/// that. `None`: nobody says.
+/// The memory available to this process: the minimum of physical memory and the limits of its
+/// cgroup and that cgroup's ancestors. `None` if unknown.
 fn memory_bytes() -> Option<u64> {
     let read = |path: &Path| std::fs::read_to_string(path).ok();
     let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
@@ -284,17 +285,17 @@ fn memory_bytes() -> Option<u64> {
     machine.into_iter().chain(group).min()
 }
 
-/// Reads what belongs to the copy; makes sure that it is one.
+/// Checks that the file is a copy in the supported format, and reads its [`Meta`].
 ///
 /// # Errors
-/// The file is not a copy, or of a later version.
+/// The file is not a copy, or has a different format.
 pub(super) fn check(conn: &Connection) -> Result<Meta, Fault> {
     let ours: bool = conn
         .query_row("SELECT count(*) FROM sqlite_schema WHERE name = ?1", [META], |row| row.get(0))
         .map_err(|error| fault(&error))?;
     if !ours {
         return Err(Fault::Corrupt(format!(
-            "the file holds no table {META}: it is a database, but not a copy of Quorate's"
+            "the file is a SQLite database but not a Quorate copy: it has no table {META}"
         )));
     }
     let format: i64 = conn
@@ -302,19 +303,19 @@ pub(super) fn check(conn: &Connection) -> Result<Meta, Fault> {
         .map_err(|error| fault(&error))?;
     if format != FORMAT {
         return Err(Fault::Corrupt(format!(
-            "the copy has form {format}; this version knows form {FORMAT}"
+            "the copy has format {format}, but this version supports format {FORMAT}"
         )));
     }
     read_meta(conn).map_err(|error| fault(&error))
 }
 
-/// Whether SQLite finds all tables in order, and their indexes with them. Of virtual tables those are looked at in which
-/// they keep their content.
+/// Runs SQLite's integrity check on all tables and their indexes. Virtual tables are checked
+/// through their shadow tables.
 ///
 /// # Errors
-/// [`Fault::Corrupt`]: it does not. Others: it cannot be read.
+/// [`Fault::Corrupt`] if the check fails, or another fault if the file cannot be read.
 pub(super) fn look_for_damage(conn: &Connection) -> Result<(), Fault> {
-    // Rows may have come in that no CHECK would let in now.
+    // Existing rows may violate CHECK constraints, which is not corruption.
     let checked = conn.execute_batch("PRAGMA ignore_check_constraints = ON").and_then(|()| {
         conn.query_row(
             "SELECT c.integrity_check FROM pragma_table_list AS t, pragma_integrity_check(t.name) AS c
@@ -327,7 +328,6 @@ pub(super) fn look_for_damage(conn: &Connection) -> Result<(), Fault> {
     checked.map_err(|error| fault(&error))?.map_or(Ok(()), |damage| Err(Fault::Corrupt(damage)))
 }
 
-/// Reads what belongs to the copy.
 pub(super) fn read_meta(conn: &Connection) -> rusqlite::Result<Meta> {
     conn.prepare_cached(READ_META)?.query_row([], |row| {
         Ok(Meta {
@@ -340,7 +340,7 @@ pub(super) fn read_meta(conn: &Connection) -> rusqlite::Result<Meta> {
     })
 }
 
-/// Writes what belongs to the copy, in the open transaction.
+/// Writes `meta` in the open transaction.
 pub(super) fn write_meta(conn: &Connection, meta: &Meta) -> rusqlite::Result<()> {
     conn.prepare_cached(WRITE_META)?.execute((
         meta.at.index.0.cast_signed(),
@@ -350,7 +350,7 @@ pub(super) fn write_meta(conn: &Connection, meta: &Meta) -> rusqlite::Result<()>
     Ok(())
 }
 
-/// The notes, by key.
+/// Reads all metadata records, ordered by key.
 pub(super) fn read_notes(conn: &Connection) -> rusqlite::Result<Vec<Note>> {
     let mut statement = conn.prepare_cached(READ_NOTES)?;
     let note = |row: &rusqlite::Row<'_>| {
@@ -360,7 +360,7 @@ pub(super) fn read_notes(conn: &Connection) -> rusqlite::Result<Vec<Note>> {
     statement.query_map([], note)?.collect()
 }
 
-/// Writes notes, in the open transaction.
+/// Writes metadata records in the open transaction. An empty value deletes the record.
 pub(super) fn write_notes(conn: &Connection, notes: &[Note]) -> rusqlite::Result<()> {
     for Note { key, value } in notes {
         let key = key.cast_signed();
@@ -373,20 +373,20 @@ pub(super) fn write_notes(conn: &Connection, notes: &[Note]) -> rusqlite::Result
     Ok(())
 }
 
-/// Runs one of [`OWN`].
+/// Runs one of the [`OWN`] statements.
 pub(super) fn run(conn: &Connection, sql: &str) -> rusqlite::Result<()> {
     conn.prepare_cached(sql)?.execute([])?;
     Ok(())
 }
 
-/// `path` with something at its end: the files that SQLite keeps beside a database.
+/// Appends `suffix` to `path`, as in the names of SQLite's `-wal` and `-shm` files.
 pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = OsString::from(path.as_os_str());
     name.push(suffix);
     PathBuf::from(name)
 }
 
-/// Makes durable that the directory holds the file.
+/// Syncs the directory that contains `path`.
 pub(super) fn sync_directory(path: &Path) -> Result<(), Fault> {
     let parent = match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
@@ -397,7 +397,7 @@ pub(super) fn sync_directory(path: &Path) -> Result<(), Fault> {
         .map_err(|error| io_fault(parent, &error))
 }
 
-/// An error of the file system, by the file's name.
+/// Converts a file system error into a fault that names the file.
 pub(crate) fn io_fault(path: &Path, error: &std::io::Error) -> Fault {
     let text = format!("{}: {error}", path.display());
     match error.kind() {
@@ -407,15 +407,15 @@ pub(crate) fn io_fault(path: &Path, error: &std::io::Error) -> Fault {
     }
 }
 
-/// What to do where no file can be opened. That passes, and the file is as good as before.
-pub(super) const MORE_FILES: &str = "raise the limit of open files (LimitNOFILE, ulimit -n)";
+/// Advice for running out of file descriptors, which is transient and does not harm the file.
+pub(super) const MORE_FILES: &str = "raise the open file limit (LimitNOFILE, ulimit -n)";
 
 fn lacks_descriptors(error: &std::io::Error) -> bool {
     use rustix::io::Errno;
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
 }
 
-/// Whether no file at all can be opened just now.
+/// Whether the process is currently out of file descriptors.
 pub(super) fn opens_nothing() -> bool {
     std::fs::File::open("/dev/null").is_err_and(|error| lacks_descriptors(&error))
 }

@@ -1,15 +1,14 @@
-//! Reading the database file of a copy as it is at one position, while its writer goes on.
+//! Reads a copy's raw database file at one log position while its writer continues.
 //!
-//! In WAL mode only checkpoints change the database file. A checkpoint moves no frame of the WAL that
-//! is behind the end mark of an open read transaction, and none at all while a transaction reads the
-//! database file alone, and the WAL is not begun anew while a transaction needs frames of it
-//! (`walCheckpoint`, `walTryBeginRead` and `walRestartLog` in SQLite's `wal.c`). So while a read
-//! transaction is open the file stays what it is from the moment on that it holds all frames up to
-//! that transaction's end mark, and none behind it.
+//! In WAL mode only checkpoints change the database file. A checkpoint never copies frames past the
+//! end mark of an open read transaction, copies none while a transaction reads only the database
+//! file, and the WAL is not restarted while a transaction needs its frames (see `walCheckpoint`,
+//! `walTryBeginRead` and `walRestartLog` in SQLite's `wal.c`). So once the file contains exactly
+//! the frames up to a read transaction's end mark, it stays unchanged until that transaction ends.
 //!
-//! That is known when a checkpoint that began after the transaction says that the file holds every
-//! frame of the WAL: then it was not held back by the transaction, so nothing was committed since that
-//! began.
+//! This state is confirmed when a checkpoint that started after the transaction reports that every
+//! WAL frame is in the file. The transaction did not hold that checkpoint back, so nothing was
+//! committed after the transaction began.
 
 use std::ffi::c_int;
 use std::path::Path;
@@ -23,16 +22,16 @@ use super::errors::fault;
 use super::ffi::file;
 use super::open::{self, BEGIN, ROLLBACK, Role, read_meta, run};
 
-/// How often it is tried to find the writer between two commits.
+/// How many attempts are made to catch the writer between two commits.
 const TRIES: u32 = 200;
-/// Between two of them.
+/// The pause between attempts.
 const PAUSE: Duration = Duration::from_micros(500);
 
-/// The database file of a copy, held still. The WAL grows with all that is written meanwhile.
+/// A copy's database file, frozen at one position. The WAL grows with all writes in the meantime.
 pub struct Pinned {
-    /// In the transaction that holds the file.
+    /// Holds the read transaction that freezes the file.
     conn: Connection,
-    /// Moves the WAL into the file, and looks at it.
+    /// Runs checkpoints and inspects the WAL.
     mover: Connection,
     at: Position,
     pages: u32,
@@ -40,19 +39,18 @@ pub struct Pinned {
 }
 
 impl Pinned {
-    /// Holds the file of the copy at `path` as it is now. `None`: other readers or a writer that never
-    /// pauses do not let it come to rest.
+    /// Freezes the file of the copy at `path`. Returns `None` if other readers or continuous writes
+    /// prevent a complete checkpoint.
     ///
     /// # Errors
-    /// It is not there, is no copy, or cannot be read.
+    /// The file is missing, is not a copy, or cannot be read.
     pub fn open(path: &Path) -> Result<Option<Self>, Fault> {
         let conn = open::connect(path, Role::Reader)?;
-        // What is in the WAL when this one is closed is the engine's business.
+        // Leave checkpointing to the engine when this connection closes.
         conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)
             .map_err(|error| fault(&error))?;
         let mover = open::connect(path, Role::Applier)?;
-        // Most of the WAL goes into the file before the transaction begins, which is to be short of
-        // commits from then on.
+        // Checkpoint most of the WAL first, to shorten the window in which no commit may occur.
         is_all_moved(&mover)?;
         for _ in 0..TRIES {
             let at = run(&conn, BEGIN).and_then(|()| read_meta(&conn));
@@ -68,22 +66,22 @@ impl Pinned {
         Ok(None)
     }
 
-    /// What it holds.
+    /// The log position of the frozen content.
     #[must_use]
     pub fn position(&self) -> Position {
         self.at
     }
 
-    /// How long the file is.
+    /// The size of the file.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         u64::from(self.pages) * u64::from(self.page_bytes)
     }
 
-    /// Fills `into` with the bytes from `at` on.
+    /// Fills `into` from the file at offset `at`.
     ///
     /// # Errors
-    /// They cannot be read, or the file ends before.
+    /// The read fails or goes past the end of the file.
     pub fn read(&self, at: u64, into: &mut [u8]) -> Result<(), Fault> {
         file::read(&self.conn, at, into).map_err(|code| {
             let error = rusqlite::ffi::Error::new(code);
@@ -91,10 +89,10 @@ impl Pinned {
         })
     }
 
-    /// What is in the WAL, in bytes: it is seldom used from its beginning again while this is held.
+    /// The size of the WAL's content, which can rarely be restarted while the file is frozen.
     ///
     /// # Errors
-    /// That cannot be told.
+    /// SQLite cannot report the size.
     pub fn wal_bytes(&self) -> Result<u64, Fault> {
         let (frames, _) = file::wal_frames(&self.mover)
             .map_err(|code| fault(&Error::SqliteFailure(rusqlite::ffi::Error::new(code), None)))?;
@@ -102,7 +100,7 @@ impl Pinned {
     }
 }
 
-/// Moves what can be moved into the file; whether that was all of the WAL.
+/// Runs a passive checkpoint and returns whether it covered the whole WAL.
 fn is_all_moved(mover: &Connection) -> Result<bool, Fault> {
     let row = |row: &rusqlite::Row<'_>| Ok((row.get(0)?, row.get(1)?, row.get(2)?));
     let told = mover.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], row);
@@ -111,13 +109,13 @@ fn is_all_moved(mover: &Connection) -> Result<bool, Fault> {
             let (busy, in_wal, moved): (c_int, c_int, c_int) = (busy, in_wal, moved);
             Ok(busy == 0 && in_wal >= 0 && in_wal == moved)
         }
-        // The engine is at it itself.
+        // The engine is running a checkpoint itself.
         Err(Error::SqliteFailure(error, _)) if error.code == ErrorCode::DatabaseBusy => Ok(false),
         Err(error) => Err(fault(&error)),
     }
 }
 
-/// How many pages there are, and how long each is.
+/// The page count and page size.
 fn pages(conn: &Connection) -> rusqlite::Result<(u32, u32)> {
     let number = |pragma| conn.query_row(pragma, [], |row| row.get(0));
     Ok((number("PRAGMA page_count")?, number("PRAGMA page_size")?))

@@ -1,4 +1,4 @@
-//! Reading a copy beside its writer.
+//! Read-only connections, which run concurrently with a copy's writer.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,11 +20,12 @@ use super::open::{self, BEGIN, Meta, ROLLBACK, Role, read_meta, run};
 use super::statement::{ResultBytes, Statements, bind, set_lengths};
 use super::watch::Watch;
 
-/// Looks through the copy at `path` for damage, for so many milliseconds at most; where the copy stands. SQLite says
-/// that a sound one is damaged too, when a full-text index cannot compile a statement of its own.
+/// Runs an integrity check on the copy at `path` for at most `time_ms`, and returns its position.
+/// Needed because SQLite also reports a healthy file as corrupt when a full-text index fails to
+/// compile an internal statement.
 ///
 /// # Errors
-/// [`Fault::Corrupt`]: there is some. Others: it cannot be read, or not in time.
+/// [`Fault::Corrupt`] if the check fails, or another fault on a read error or timeout.
 pub(crate) fn look_through(
     path: &Path,
     closing: &Arc<AtomicBool>,
@@ -37,14 +38,14 @@ pub(crate) fn look_through(
     read_meta(&reader.conn).map(|meta| meta.at).map_err(|error| fault(&error))
 }
 
-/// A connection that only reads; any number of them may, each on its own thread.
+/// A read-only connection. Any number can run concurrently, each on its own thread.
 pub struct SqliteReader {
     conn: Connection,
     statements: Statements,
     counters: Counters,
     watch: Arc<Watch>,
     lengths_for: u64,
-    /// What the connection says of whether foreign keys are enforced, once it has been told.
+    /// The foreign key setting that was last applied to this connection.
     foreign_keys: Option<bool>,
     /// Whether the read transaction stays open between queries.
     holds_snapshot: bool,
@@ -52,10 +53,10 @@ pub struct SqliteReader {
 }
 
 impl SqliteReader {
-    /// Opens the copy at `path` for reading. Its engine must have been opened before.
+    /// Opens the copy at `path` for reading. Its engine must have been opened first.
     ///
     /// # Errors
-    /// It is not there, or is no copy.
+    /// The file is missing or is not a copy.
     pub fn open(path: &Path) -> Result<Self, Fault> {
         let mut conn = open::connect(path, Role::Reader)?;
         open::check(&conn)?;
@@ -75,7 +76,7 @@ impl SqliteReader {
         })
     }
 
-    /// Statements are stopped, as those that take too long, once `closing` is set.
+    /// Interrupts running statements once `closing` is set.
     pub fn ends_with(&self, closing: Arc<AtomicBool>) {
         self.watch.ends_with(closing);
     }
@@ -121,7 +122,7 @@ impl SqliteReader {
         if writes(&prepared, &info) {
             return Err(refusal(
                 SqlErrorKind::ReadOnly,
-                "the statement writes where only reading is allowed",
+                "the statement writes, but this request is read-only",
             ));
         }
         bind(&mut prepared, statement, limits)?;
@@ -130,7 +131,7 @@ impl SqliteReader {
         if self.watch.is_late() {
             return Err(refusal(
                 SqlErrorKind::Timeout,
-                format!("the transaction ran longer than {} ms", limits.time_ms),
+                format!("the transaction timed out: it ran longer than {} ms", limits.time_ms),
             ));
         }
         Ok(rows)
@@ -146,7 +147,7 @@ impl SqliteReader {
         }
         let Meta { at, foreign_keys } = read_meta(&self.conn)?;
         if self.foreign_keys != Some(foreign_keys) {
-            // It changes nothing here, but is told to whoever asks.
+            // This has no effect on reads, but `PRAGMA foreign_keys` reports it.
             self.conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, foreign_keys)?;
             self.foreign_keys = Some(foreign_keys);
         }
@@ -184,7 +185,7 @@ impl Reader for SqliteReader {
         if self.failed {
             return Err(Fault::Misuse {
                 call: "query",
-                state: "it has failed and must be opened again",
+                state: "the reader has failed and must be reopened",
             });
         }
         let result = self.read(transaction, limits);

@@ -1,5 +1,5 @@
-//! `SAVEPOINT`, `RELEASE` and `ROLLBACK TO` inside an interactive transaction: how libraries nest
-//! transactions. What was captured goes back with the rows.
+//! `SAVEPOINT`, `RELEASE` and `ROLLBACK TO` in an interactive transaction, which client libraries
+//! use for nested transactions. Captured effects are rolled back together with the rows.
 
 use quorate_core::engine::{Fault, Rows, SqlError, SqlErrorKind, SqlLimits};
 
@@ -7,17 +7,17 @@ use super::errors::{Stop, fault, refusal};
 use super::executor::Executor;
 use super::interactive::{Before, Interactive};
 
-/// One within the other. SQLite looks at each of them whenever it writes a page for the first time.
+/// Maximum nesting depth. SQLite visits every savepoint whenever it first writes a page.
 const NESTED_MAX: usize = 100;
 const NAME_BYTES_MAX: usize = 1000;
 
-/// One that is open: its name, and what was before it.
+/// An open savepoint and the state to roll back to.
 pub(super) struct Savepoint {
     name: String,
     before: Before,
 }
 
-/// What is asked, of which savepoint.
+/// A savepoint statement, with the savepoint's name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Wish {
     Set(String),
@@ -26,7 +26,7 @@ pub(super) enum Wish {
 }
 
 impl Wish {
-    /// `None`: the statement is another one, or SQLite is to say what is wrong with it.
+    /// Returns `None` for any other statement, or for a malformed one, which SQLite then reports.
     pub(super) fn of(sql: &str) -> Option<Self> {
         let is =
             |word: &Word, keyword: &str| !word.quoted && word.text.eq_ignore_ascii_case(keyword);
@@ -39,7 +39,7 @@ impl Wish {
         if !words.0.is_empty() {
             return None;
         }
-        // The last may be called what stands before it.
+        // The last word is the name, even if it looks like a keyword.
         let name = all.pop()?.text;
         let before: Vec<&Word> = all.iter().collect();
         match before.as_slice() {
@@ -69,7 +69,8 @@ struct Word {
     quoted: bool,
 }
 
-/// The words of a text, up to a semicolon or something that is none: then the rest is left.
+/// Iterates over the words of a statement, skipping comments and semicolons. Stops at any other
+/// character and leaves the rest unconsumed.
 struct Words<'s>(&'s str);
 
 impl Iterator for Words<'_> {
@@ -101,7 +102,7 @@ impl Iterator for Words<'_> {
                 let (part, behind) = rest.split_once(end)?;
                 text.push_str(part);
                 rest = behind;
-                // Twice it stands for itself.
+                // A doubled quote is an escaped quote.
                 match rest.strip_prefix(end).filter(|_| end != ']') {
                     Some(behind) => (text.push(end), rest = behind),
                     None => break,
@@ -120,7 +121,7 @@ impl Iterator for Words<'_> {
 }
 
 impl Executor {
-    /// Carries out what is asked of a savepoint.
+    /// Executes a savepoint statement.
     pub(super) fn savepoint(
         &mut self,
         open: &mut Interactive,
@@ -169,11 +170,12 @@ impl Executor {
     fn set_savepoint(&mut self, open: &mut Interactive, name: String) -> Result<(), Stop> {
         let at = open.savepoints.len();
         if name.len() > NAME_BYTES_MAX {
-            let message = format!("the name of a savepoint may have {NAME_BYTES_MAX} bytes");
+            let message =
+                format!("savepoint name is too long: the limit is {NAME_BYTES_MAX} bytes");
             return Err(refusal(SqlErrorKind::TooLarge, message));
         }
         if at >= NESTED_MAX {
-            let message = format!("no more than {NESTED_MAX} savepoints may be open");
+            let message = format!("too many open savepoints: the limit is {NESTED_MAX}");
             return Err(refusal(SqlErrorKind::TooLarge, message));
         }
         let before = self.here();
@@ -182,14 +184,15 @@ impl Executor {
         Ok(())
     }
 
-    /// By their numbers: the names are whoever's.
+    /// Runs a savepoint command in SQLite. Savepoints are named by depth, since client names are
+    /// arbitrary.
     fn nested(&self, what: &str, at: usize) -> Result<(), Fault> {
         self.conn.execute_batch(&format!("{what} _quorate_{at}")).map_err(|error| fault(&error))
     }
 }
 
 impl Interactive {
-    /// The last of that name.
+    /// The index of the innermost savepoint with this name.
     fn find(&self, name: &str) -> Result<usize, Stop> {
         let found = self.savepoints.iter().rposition(|one| one.name.eq_ignore_ascii_case(name));
         found.ok_or_else(|| refusal(SqlErrorKind::Statement, format!("no such savepoint: {name}")))
@@ -201,7 +204,7 @@ mod tests {
     use super::Wish::{self, Back, Release, Set};
 
     #[test]
-    fn what_is_asked_of_a_savepoint_is_read_as_sqlite_reads_it() {
+    fn savepoint_statements_are_parsed_like_sqlite() {
         super::super::ffi::memory::install().unwrap();
         let conn = rusqlite::Connection::open_in_memory().unwrap();
         type Asks = fn(String) -> Wish;

@@ -1,4 +1,4 @@
-//! Statements that change something else than rows: they travel as SQL, or as what they left.
+//! Executes and captures DDL, ANALYZE and pragmas, which are replicated as SQL or as their results.
 
 use std::sync::Arc;
 
@@ -18,14 +18,14 @@ use super::open::{COLUMNS_MAX, META, NOTES};
 use super::statement::{ResultBytes, bind};
 use super::tables::{Table, TableError, quoted};
 
-/// The names of tables that tell what a pragma does.
+/// The name prefix of SQLite's table-valued pragma functions.
 const PRAGMA_PREFIX: &str = "pragma_";
 
 /// The tables that ANALYZE fills.
 pub(super) const STATISTICS: [&str; 2] = ["sqlite_stat1", "sqlite_stat4"];
 
 impl Executor {
-    /// A statement that changes the schema, rebuilds indexes or gathers statistics.
+    /// Runs a statement that changes the schema, rebuilds indexes or gathers statistics.
     pub(super) fn schema_statement(
         &mut self,
         statement: &Statement,
@@ -34,12 +34,12 @@ impl Executor {
         bytes: &mut ResultBytes,
     ) -> Result<Rows, Stop> {
         let (before, listen) = self.unguarded(|executor| {
-            // What a virtual table holds back it would write now, when nobody listens.
+            // Flush first. Otherwise the DDL would flush virtual tables while changes are ignored.
             if executor.has_virtual_tables {
                 executor.flush_virtual_tables()?;
             }
-            // What it does to rows, the receiver's own run of it does too. But dropping a table may
-            // change rows of other tables, through foreign keys, which is refused.
+            // Followers reproduce the statement's row changes by running it. The exception is a
+            // DROP that changes other tables through foreign keys, which is rejected.
             let listen = match &info.dropped {
                 Some(table) => Listen::Dropping(executor.sql(|e| with_parts(&e.conn, table))?),
                 None => Listen::Nothing,
@@ -53,8 +53,8 @@ impl Executor {
             if prepared.parameter_count() > 0 && info.created.is_none() {
                 return Err(refusal(
                     SqlErrorKind::Unsupported,
-                    "a statement that changes the schema travels as it is written: put the values \
-                     into it instead of parameters",
+                    "parameters are not supported in schema changes, which are replicated as SQL \
+                     text; write the values into the statement",
                 ));
             }
             bind(&mut prepared, statement, limits)?;
@@ -88,7 +88,8 @@ impl Executor {
         if info.analyzes {
             return self.note_statistics();
         }
-        // As it was run. What stands around it SQLite would keep in the schema, or take for a part of a name.
+        // Use the text as it was run. SQLite would store surrounding whitespace in the schema, or
+        // treat it as part of a name.
         let sql = statement.sql.trim();
         if info.reindexes {
             self.capture().script(sql);
@@ -115,7 +116,7 @@ impl Executor {
         Ok(())
     }
 
-    /// A new table travels as the schema has it, and with the rows that `AS SELECT` gave it.
+    /// Captures a new table as its stored definition, plus any rows from `AS SELECT`.
     fn note_created(&mut self, name: &str) -> Result<(), Stop> {
         let (name, sql): (String, String) = self.sql(|executor| {
             executor.conn.query_row(
@@ -153,9 +154,9 @@ impl Executor {
         }
     }
 
-    /// Stores whole numbers as the table's schema says. SQLite fills a column that came of a `CAST` in a
-    /// compound query as if it had another type than the one that it writes into the schema, `NUM`: there
-    /// stands 5.0 where every other copy has 5.
+    /// Reapplies column affinity. SQLite declares a column from a `CAST` in a compound query as
+    /// `NUM` but fills it with a different affinity, so the owner would store 5.0 where followers
+    /// store 5.
     fn settle_numbers(&mut self, name: &str) -> Result<(), Stop> {
         let columns: Vec<String> = self.sql(|executor| {
             let mut columns = executor
@@ -180,7 +181,7 @@ impl Executor {
         Ok(())
     }
 
-    /// All rows of a table, with their rowids if there are any: that is one column more than others may ask for.
+    /// Prepares a query for all rows of a table. The rowid may exceed the column limit by one.
     fn all_of(&self, table: &Table) -> rusqlite::Result<rusqlite::Statement<'_>> {
         self.conn.set_limit(Limit::SQLITE_LIMIT_COLUMN, COLUMNS_MAX + 1)?;
         let statement = self.conn.prepare(&table.select());
@@ -200,7 +201,7 @@ impl Executor {
         Ok(())
     }
 
-    /// What ANALYZE finds depends on the form of the file, so its result travels.
+    /// Captures the statistics tables, since the result of ANALYZE depends on the physical layout.
     fn note_statistics(&mut self) -> Result<(), Stop> {
         self.capture().forget_tables();
         let put = self.sql(|executor| {
@@ -230,7 +231,7 @@ impl Executor {
         Ok(())
     }
 
-    /// A pragma that is let through.
+    /// Runs a pragma that the authorizer has allowed.
     pub(super) fn pragma(
         &mut self,
         name: &str,
@@ -270,7 +271,7 @@ impl Executor {
         Ok(rows)
     }
 
-    /// ALTER can give anything any name.
+    /// Checks all schema names, because ALTER can introduce names that the authorizer does not see.
     fn check_names(&self) -> Result<(), Stop> {
         let not_allowed = misnamed(&self.conn).map_err(|error| self.statements.explain(&error))?;
         not_allowed.map_or(Ok(()), |why| Err(refusal(SqlErrorKind::Unsupported, why)))
@@ -289,7 +290,7 @@ impl Executor {
         })
     }
 
-    /// Runs something of ours in the middle of a transaction, by no rules.
+    /// Runs internal statements within a client transaction, with the authorizer's checks disabled.
     fn unguarded<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T, Stop>) -> Result<T, Stop> {
         self.statements.authorizer.guard(false);
         let result = work(self);
@@ -302,7 +303,7 @@ impl Executor {
     }
 }
 
-/// What to say of something in the schema that its name makes impossible, if there is anything.
+/// The error message for the first schema object with a forbidden name, if any.
 pub(super) fn misnamed(conn: &Connection) -> rusqlite::Result<Option<String>> {
     for look in [taken_name, refers_to_ours, taken_for_a_part] {
         if let Some(why) = look(conn)? {
@@ -312,8 +313,8 @@ pub(super) fn misnamed(conn: &Connection) -> rusqlite::Result<Option<String>> {
     Ok(None)
 }
 
-/// What to say of a name that may not be given, if there is one: those of Quorate's own tables and of what is
-/// on them, and those that hide the tables in which SQLite tells of the schema.
+/// The error message for an object that has a reserved name, is attached to an internal table, or
+/// shadows a table-valued pragma function.
 fn taken_name(conn: &Connection) -> rusqlite::Result<Option<String>> {
     conn.prepare_cached(
         "SELECT type, name, tbl_name FROM sqlite_schema
@@ -325,20 +326,21 @@ fn taken_name(conn: &Connection) -> rusqlite::Result<Option<String>> {
     .query_row((OWN_PREFIX, META, NOTES, PRAGMA_PREFIX), |row| {
         let (kind, name, table): (String, String, String) = (row.get(0)?, row.get(1)?, row.get(2)?);
         Ok(if is_own(&name) {
-            format!("{kind} {name}: names that begin with {OWN_PREFIX} belong to Quorate")
+            format!("{kind} {name}: names that begin with {OWN_PREFIX} are reserved for Quorate")
         } else if is_own(&table) {
-            format!("{kind} {name}: it is on {table}, which belongs to Quorate")
+            format!("{kind} {name} is defined on {table}, which is reserved for Quorate")
         } else {
             format!(
-                "{kind} {name}: a name that begins with {PRAGMA_PREFIX} hides a table of SQLite's"
+                "{kind} {name}: names that begin with {PRAGMA_PREFIX} are reserved because they \
+                 hide SQLite's built-in tables"
             )
         })
     })
     .optional()
 }
 
-/// What to say of a foreign key that refers to a table of Quorate's, if there is one. SQLite asks nobody about
-/// that, and would look at it with every commit.
+/// The error message for a foreign key that refers to an internal table. The authorizer does not
+/// see such references, and SQLite would check them on every commit.
 fn refers_to_ours(conn: &Connection) -> rusqlite::Result<Option<String>> {
     conn.prepare_cached(
         "SELECT s.name, f.\"table\" FROM sqlite_schema AS s, pragma_foreign_key_list(s.name) AS f
@@ -347,13 +349,15 @@ fn refers_to_ours(conn: &Connection) -> rusqlite::Result<Option<String>> {
     )?
     .query_row((OWN_PREFIX, META, NOTES), |row| {
         let (table, parent): (String, String) = (row.get(0)?, row.get(1)?);
-        Ok(format!("a foreign key of table {table} refers to {parent}, which belongs to Quorate"))
+        Ok(format!(
+            "a foreign key of table {table} refers to {parent}, which is reserved for Quorate"
+        ))
     })
     .optional()
 }
 
-/// What to say of a table that SQLite takes for the one in which a full-text index keeps its content, if there is one:
-/// nobody could write it. That one has other columns.
+/// The error message for a user table that SQLite mistakes for the content table of a full-text
+/// index, which would make it read-only. A real content table has different columns.
 fn taken_for_a_part(conn: &Connection) -> rusqlite::Result<Option<String>> {
     conn.prepare_cached(
         "SELECT t.name FROM pragma_table_list AS t, pragma_table_info(t.name) AS c
@@ -364,15 +368,14 @@ fn taken_for_a_part(conn: &Connection) -> rusqlite::Result<Option<String>> {
         let table: String = row.get(0)?;
         let index = table.rsplit_once('_').map_or("", |(index, _)| index);
         Ok(format!(
-            "table {table}: beside a full-text index {index} SQLite takes it for a part of that, and lets nobody \
-             write it: give one of the two another name"
+            "table {table} would be read-only because SQLite treats it as a shadow table of the \
+             full-text index {index}; rename one of the two"
         ))
     })
     .optional()
 }
 
-/// A table, and those in which it keeps its content if it is a virtual one: SQLite drops them with it, each
-/// by a statement of its own.
+/// A table and its shadow tables, which SQLite drops with it in separate internal statements.
 fn with_parts(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
     let mut tables = vec![table.to_owned()];
     let mut shadows = conn.prepare_cached(
@@ -381,7 +384,7 @@ fn with_parts(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
     let mut rows = shadows.query([])?;
     while let Some(row) = rows.next()? {
         let name: String = row.get(0)?;
-        // SQLite goes by the last underscore, too.
+        // SQLite also splits the name at the last underscore.
         if name.rsplit_once('_').is_some_and(|(of, _)| of.eq_ignore_ascii_case(table)) {
             tables.push(name);
         }
@@ -389,7 +392,7 @@ fn with_parts(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
     Ok(tables)
 }
 
-/// More than an entry may have: what is longer is refused, and need not be read to its end.
+/// Larger than any entry. Statistics beyond this size are rejected anyway, so reading stops here.
 const STATISTICS_BYTES_MAX: usize = 16 << 20;
 
 fn statistics_of(executor: &Executor, table: &str) -> rusqlite::Result<(usize, usize, Vec<u8>)> {
@@ -412,7 +415,7 @@ fn statistics_of(executor: &Executor, table: &str) -> rusqlite::Result<(usize, u
     Ok((count, columns, bytes))
 }
 
-/// What SQLite takes a pragma's argument for.
+/// Parses a boolean pragma argument.
 fn truth(value: &str) -> bool {
     ["on", "yes", "true"].iter().any(|word| value.eq_ignore_ascii_case(word))
         || value.parse::<i64>().is_ok_and(|number| number != 0)

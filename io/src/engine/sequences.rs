@@ -1,5 +1,6 @@
-//! `sqlite_sequence`, the table of the last AUTOINCREMENT values. SQLite writes it in a way of its
-//! own, of which no hook tells; so it is read before and after, and what differs travels.
+//! Replicates `sqlite_sequence`, the table of AUTOINCREMENT counters. SQLite's writes to it bypass
+//! the preupdate hook, so it is read before and after each transaction and the difference is
+//! captured.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,15 +9,15 @@ use rusqlite::{Connection, OptionalExtension as _, ToSql as _};
 
 use super::effects::{self, SequenceRow};
 
-/// A name, and its rows less the name.
+/// A name and its rows, as pairs of rowid and value.
 type Named = (Value, Vec<(i64, Value)>);
 
-/// What `sqlite_sequence` holds.
+/// The content of `sqlite_sequence`.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub(super) struct Sequences {
     exists: bool,
-    /// By the encoded name: the name, and its rows. More than one row, or a name that is no text,
-    /// is nothing that SQLite would write, but statements can.
+    /// Keyed by the encoded name. SQLite writes one row per text name, but client statements can
+    /// write duplicates and other types.
     names: BTreeMap<Vec<u8>, Named>,
 }
 
@@ -34,7 +35,7 @@ impl Sequences {
         Ok(sequences)
     }
 
-    /// Whether the copy has the table. Once there, it stays.
+    /// Whether the table exists. It can never be dropped.
     pub(super) fn exist(&self) -> bool {
         self.exists
     }
@@ -43,12 +44,12 @@ impl Sequences {
         self.names.is_empty()
     }
 
-    /// The same, with the table there.
+    /// A clone that is marked as existing.
     pub(super) fn existing(&self) -> Self {
         Self { exists: true, names: self.names.clone() }
     }
 
-    /// Reads it again.
+    /// Reads the table again. It must exist.
     pub(super) fn reread(&self, conn: &Connection) -> rusqlite::Result<Self> {
         let mut sequences = Self { exists: true, names: BTreeMap::new() };
         sequences.fill(conn)?;
@@ -69,7 +70,8 @@ impl Sequences {
         Ok(())
     }
 
-    /// Writes down what is different in `after`: all of it, or the names whose rows differ.
+    /// Encodes `after`, in full or only the names whose rows differ. Returns whether it wrote
+    /// anything.
     pub(super) fn put_difference(&self, after: &Self, all: bool, out: &mut Vec<u8>) -> bool {
         let keys: BTreeSet<&Vec<u8>> = self.names.keys().chain(after.names.keys()).collect();
         let mut names = Vec::new();
@@ -92,7 +94,7 @@ impl Sequences {
     }
 }
 
-/// Makes `sqlite_sequence` hold what the executor's held.
+/// Applies the owner's changes to `sqlite_sequence`.
 pub(super) fn apply(
     conn: &Connection,
     all: bool,

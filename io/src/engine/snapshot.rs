@@ -1,4 +1,4 @@
-//! Copying a whole copy, page by page, while it is written.
+//! Duplicates a live copy page by page, using SQLite's backup API.
 
 use std::fs::{File, OpenOptions};
 use std::path::Path;
@@ -11,25 +11,27 @@ use rusqlite::{Connection, OpenFlags};
 use super::errors::fault;
 use super::open::{self, BEGIN, Role, io_fault, read_meta, run, sync_directory};
 
-/// Pages that are copied in one step.
+/// Pages copied per step.
 const STEP_PAGES: i32 = 256;
 
-/// How far a snapshot is, in pages.
+/// The progress of a snapshot, in pages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotProgress {
-    /// Pages that are copied.
+    /// Pages copied so far.
     pub done: u64,
-    /// Pages in all.
+    /// Total pages.
     pub total: u64,
 }
 
-/// Copies the copy at `from` into the new file `to`, as it was at one position, which is answered.
-/// Writers and readers go on; the WAL cannot be used from its beginning again meanwhile. The pages are
-/// copied as they are, so every row keeps its rowid. After each step (1 MiB) `progress` says whether
-/// to go on. The file is durable when this returns; it needs no other file beside it.
+/// Writes a consistent snapshot of the copy at `from` to the new file `to`, and returns its
+/// position.
+///
+/// Readers and writers continue, but the WAL cannot be restarted meanwhile. Pages are copied
+/// verbatim, so rowids are preserved. `progress` is called after each step (1 MiB) and returns
+/// whether to continue. On return the file is durable and self-contained.
 ///
 /// # Errors
-/// `to` exists, something cannot be read or written, or `progress` said no; then `to` is removed.
+/// `to` already exists; or a read or write failed, or `progress` cancelled, and `to` was removed.
 pub fn snapshot_to(
     from: &Path,
     to: &Path,
@@ -44,16 +46,16 @@ pub fn snapshot_to(
     synced.map(|()| at)
 }
 
-/// As [`snapshot_to`], but the file is not made durable: it is to be read, not to be kept.
+/// Like [`snapshot_to`], but does not sync the file. For temporary snapshots.
 ///
 /// # Errors
-/// See there.
+/// As for [`snapshot_to`].
 pub fn snapshot_unsynced(
     from: &Path,
     to: &Path,
     progress: impl FnMut(SnapshotProgress) -> bool,
 ) -> Result<Position, Fault> {
-    // Opened by nobody else, so that a file that is there is never written over.
+    // Create the file exclusively, so that an existing one is never overwritten.
     OpenOptions::new()
         .write(true)
         .create_new(true)
@@ -61,7 +63,7 @@ pub fn snapshot_unsynced(
         .map_err(|error| io_fault(to, &error))?;
     let copied = copy(from, to, progress);
     if copied.is_err() {
-        // The error says what failed; a file that cannot be removed is no copy all the same.
+        // Best effort: the original error is the one to report.
         let _ = std::fs::remove_file(to);
     }
     copied
@@ -73,13 +75,14 @@ fn copy(
     mut progress: impl FnMut(SnapshotProgress) -> bool,
 ) -> Result<Position, Fault> {
     let source = open::connect(from, Role::Reader)?;
-    // One state for all steps: while it is held, changes of others do not make the copy begin anew.
+    // Hold one read transaction across all steps, so that concurrent writes do not restart the
+    // backup.
     run(&source, BEGIN).map_err(|error| fault(&error))?;
     let at = read_meta(&source).map_err(|error| fault(&error))?.at;
     {
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let mut target = Connection::open_with_flags(to, flags).map_err(|error| fault(&error))?;
-        // It is synced once, at the end; until then it is no copy.
+        // No journal is needed: the file is not valid until it is complete and synced.
         target
             .execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
             .and_then(|()| target.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false))
@@ -93,7 +96,7 @@ fn copy(
             match step {
                 StepResult::Done => break,
                 StepResult::More if goes_on => {}
-                StepResult::More => return Err(Fault::Io("the snapshot was stopped".into())),
+                StepResult::More => return Err(Fault::Io("the snapshot was cancelled".into())),
                 _ => return Err(Fault::Io("the snapshot is locked by another process".into())),
             }
         }

@@ -1,4 +1,4 @@
-//! One statement: compiled once and kept, given its values, run, its rows read.
+//! Compiles, caches, binds and runs single client statements.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,26 +16,26 @@ use super::open::OWN;
 use super::text;
 use super::watch::Watch;
 
-/// How many statements a connection keeps compiled.
+/// The capacity of a connection's statement cache.
 pub(super) const CACHED_MAX: usize = 256;
-/// SQLite's own bound on a value.
+/// SQLite's own limit on the length of a value.
 const LENGTH_MAX: u64 = 1_000_000_000;
-/// A statement above this size is compiled anew each time: 256 of the largest would take too much.
+/// Larger statements are evicted from the cache, since 256 of them would use too much memory.
 const KEPT_BYTES_MAX: usize = 64 * 1024;
-/// What a value in a result, or the name of a column, counts besides its content.
+/// The overhead charged for each result value and column name.
 const VALUE_BYTES: usize = 16;
 
-/// The statements of one connection, with what each one is.
+/// A connection's statement cache, with the properties of each statement.
 pub(super) struct Statements {
     pub(super) authorizer: Authorizer,
     pub(super) watch: Arc<Watch>,
-    /// A superset of those that are kept compiled.
+    /// Covers at least every client statement in the connection's cache.
     infos: HashMap<Box<str>, Arc<Info>>,
-    /// One is kept that is too large to be kept.
+    /// The cache holds an oversized statement and must be flushed.
     oversized: bool,
 }
 
-/// How much of its results a transaction has used up.
+/// A transaction's remaining budget for result bytes.
 pub(super) struct ResultBytes {
     pub(super) left: usize,
     pub(super) limit: usize,
@@ -46,27 +46,27 @@ impl Statements {
         Self { authorizer, watch, infos: HashMap::new(), oversized: false }
     }
 
-    /// The schema is another one: everything is compiled anew.
+    /// Flushes the cache, for example after a schema change.
     pub(super) fn forget(&mut self, conn: &Connection) {
         self.infos.clear();
         self.oversized = false;
         conn.flush_prepared_statement_cache();
     }
 
-    /// How much SQL is kept.
+    /// The total size of the cached SQL text.
     #[cfg(test)]
     pub(super) fn kept_bytes(&self) -> usize {
         self.infos.keys().map(|sql| sql.len()).sum()
     }
 
-    /// Compiles a statement that comes from outside, by the rules, or takes it as it was kept.
+    /// Compiles a client statement under the authorizer, or takes it from the cache.
     pub(super) fn prepare<'c>(
         &mut self,
         conn: &'c Connection,
         sql: &str,
         limits: &SqlLimits,
     ) -> Result<(CachedStatement<'c>, Arc<Info>), Stop> {
-        // As the connection keeps it: what it is must be kept under the same text.
+        // rusqlite trims its cache keys, and `infos` must use the same key.
         let sql = sql.trim();
         if let Some(info) = self.infos.get(sql) {
             self.authorizer.reset();
@@ -79,13 +79,14 @@ impl Statements {
         }
         let (mut statement, mut info) = self.compile(conn, sql)?;
         if info == Info::default() && !statement.readonly() && statement.is_explain() == 0 {
-            // Nothing was asked while it was compiled: it must have been kept, by whatever mistake.
+            // The authorizer saw nothing, so the statement may have come from the cache. Recompile
+            // it.
             drop(statement);
             self.forget(conn);
             (statement, info) = self.compile(conn, sql)?;
             if info == Info::default() {
-                // Like DROP … IF EXISTS of what is not there. If the schema changes all the same,
-                // it will be seen.
+                // For example, DROP … IF EXISTS of a missing object. Treat it as DDL, so that any
+                // schema change is still detected.
                 info.schema = true;
             }
         }
@@ -107,8 +108,8 @@ impl Statements {
         Ok((statement, info))
     }
 
-    /// What a statement is, without running it. It is compiled anew: one that was kept would tell of the
-    /// schema as it was when it last ran.
+    /// Describes a statement without running it. Bypasses the cache, since a cached statement
+    /// reflects the schema as of its last run.
     pub(super) fn describe(
         &self,
         conn: &Connection,
@@ -123,7 +124,7 @@ impl Statements {
         Ok(describe(&statement, &info))
     }
 
-    /// What an error means: the reason of the authorizer or the watch, if it was theirs.
+    /// Converts a SQLite error, substituting the reason if the authorizer or a limit caused it.
     pub(super) fn explain(&self, error: &Error) -> Stop {
         let mut stop = stop(error);
         let Stop::Sql(failure) = &mut stop else { return stop };
@@ -134,11 +135,12 @@ impl Statements {
             if self.watch.has_given_up() {
                 failure.kind = SqlErrorKind::TooLarge;
                 failure.message =
-                    "the effects of the transaction are larger than an entry may be: \
-                                   split it"
+                    "transaction is too large: its changes exceed the maximum log entry size; \
+                     split it into smaller transactions"
                         .into();
             } else {
-                failure.message = "the transaction ran longer than it may".into();
+                failure.message =
+                    "the transaction timed out: it ran longer than its time limit".into();
             }
         } else if matches!(error, Error::MultipleStatement) {
             failure.message = SECOND.into();
@@ -146,13 +148,14 @@ impl Statements {
         stop
     }
 
-    /// Runs a statement to its end.
+    /// Runs a statement to completion and collects its rows.
     pub(super) fn run(
         &self,
         statement: &mut CachedStatement<'_>,
         bytes: &mut ResultBytes,
     ) -> Result<Rows, Stop> {
-        // Known from the first step on: it compiles the statement anew if the schema has changed.
+        // Read the columns after the first step, which recompiles the statement if the schema
+        // changed.
         let mut known = None;
         let mut rows = Vec::new();
         let mut cursor = statement.raw_query();
@@ -163,8 +166,8 @@ impl Statements {
                     let width = known.get_or_insert_with(|| columns(row.as_ref())).len();
                     let mut values = Vec::with_capacity(width);
                     for at in 0..width {
-                        // A text may be copied to get a NUL behind it. Without memory for that SQLite gives
-                        // none, and the bindings panic.
+                        // SQLite may copy a text to NUL-terminate it. If that allocation failed,
+                        // rusqlite would panic.
                         let value = memory::unlimited(|| row.get_ref(at));
                         let value = value.map_err(|error| self.explain(&error))?;
                         let length = match value {
@@ -174,7 +177,7 @@ impl Statements {
                         bytes.take(VALUE_BYTES + length)?;
                         let value = owned(value);
                         if let Value::Text(text) = &value {
-                            // It is longer where it was not UTF-8.
+                            // Replacing invalid UTF-8 can make the text longer.
                             bytes.take(text.len().saturating_sub(length))?;
                         }
                         values.push(value);
@@ -207,7 +210,7 @@ impl ResultBytes {
             None => Err(refusal(
                 SqlErrorKind::TooLarge,
                 format!(
-                    "the results are larger than {} bytes: ask for fewer rows or columns",
+                    "the results are larger than {} bytes; select fewer rows or columns",
                     self.limit
                 ),
             )),
@@ -217,19 +220,19 @@ impl ResultBytes {
 
 fn not_empty(statement: &rusqlite::Statement<'_>) -> Result<(), Stop> {
     if statement.column_count() == 0 && statement.expanded_sql().is_none() {
-        return Err(refusal(SqlErrorKind::Statement, "there is no SQL statement in the text"));
+        return Err(refusal(SqlErrorKind::Statement, "the text contains no SQL statement"));
     }
     Ok(())
 }
 
-/// What a statement is, less what the authorizer was asked only because a virtual table looked at
-/// its own tables, or because EXPLAIN tells of it.
+/// Removes from `info` what the authorizer saw only because a virtual table accessed its shadow
+/// tables, or because the statement is an EXPLAIN.
 fn what_it_is(statement: &rusqlite::Statement<'_>, mut info: Info, sql: &str) -> Info {
     let begins = |word: &str| Statement::first_word(sql).eq_ignore_ascii_case(word);
     if !begins("pragma") {
         info.pragma = None;
     }
-    // A virtual table that is connected to may compile inserts into its own tables.
+    // Connecting to a virtual table may compile inserts into its shadow tables.
     let inserts = begins("insert") || begins("replace") || begins("with");
     info.adds = inserts && info.inserts_directly || info.created.is_some() && info.selects;
     if statement.is_explain() != 0 || (statement.readonly() && info.pragma.is_none()) {
@@ -238,14 +241,14 @@ fn what_it_is(statement: &rusqlite::Statement<'_>, mut info: Info, sql: &str) ->
     info
 }
 
-/// Sets what a value, a row and a statement may take on this connection.
+/// Sets the connection's length limit for values and rows from the memory limit.
 pub(super) fn set_lengths(conn: &Connection, limits: &SqlLimits) -> rusqlite::Result<()> {
     let longest = limits.memory_bytes.clamp(1 << 20, LENGTH_MAX);
     conn.set_limit(Limit::SQLITE_LIMIT_LENGTH, i32::try_from(longest).unwrap_or(i32::MAX))?;
     Ok(())
 }
 
-/// Gives a statement its values.
+/// Binds a statement's parameters.
 pub(super) fn bind(
     prepared: &mut CachedStatement<'_>,
     statement: &Statement,
@@ -255,7 +258,7 @@ pub(super) fn bind(
     if statement.args.len() > count {
         return Err(refusal(
             SqlErrorKind::Statement,
-            format!("{} values are given for {count} parameters", statement.args.len()),
+            format!("{} values were given for {count} parameters", statement.args.len()),
         ));
     }
     let mut used = 0;
@@ -271,7 +274,7 @@ pub(super) fn bind(
             let name = name.unwrap_or_else(|| format!("?{number}"));
             return Err(refusal(
                 SqlErrorKind::Statement,
-                format!("no value is given for parameter {name}"),
+                format!("no value was given for parameter {name}"),
             ));
         }
     }
@@ -322,7 +325,7 @@ fn bind_one(
         return Err(refusal(
             SqlErrorKind::TooLarge,
             format!(
-                "the value of parameter {name} has {} bytes; {} are allowed",
+                "the value of parameter {name} has {} bytes; the limit is {}",
                 bytes.len(),
                 limits.effect_bytes.max(limits.result_bytes)
             ),
@@ -341,7 +344,7 @@ fn columns(statement: &rusqlite::Statement<'_>) -> Vec<Column> {
         .collect()
 }
 
-/// A value of a result. TEXT that is not UTF-8 gets U+FFFD for what is not.
+/// Converts a result value. Invalid UTF-8 in TEXT is replaced with U+FFFD.
 pub(super) fn owned(value: ValueRef<'_>) -> Value {
     match value {
         ValueRef::Null => Value::Null,
@@ -352,47 +355,47 @@ pub(super) fn owned(value: ValueRef<'_>) -> Value {
     }
 }
 
-/// Tests have the engine panic with it: no statement is known that does.
+/// A statement that makes the engine panic in tests. No real statement is known to do so.
 #[cfg(test)]
 pub(crate) const PANICS: &str = "SELECT 'a panic'";
 
-/// What is refused before it is compiled.
+/// Checks a statement's text before it is compiled.
 fn check(sql: &str, limits: &SqlLimits) -> Result<(), Stop> {
     #[cfg(test)]
-    assert!(sql != PANICS, "a test has asked for it");
+    assert!(sql != PANICS, "panic requested by a test");
     if sql.len() > limits.effect_bytes {
         return Err(refusal(
             SqlErrorKind::TooLarge,
             format!(
-                "the statement has {} bytes; {} are allowed: give large values as parameters",
+                "the statement has {} bytes; the limit is {}. Pass large values as parameters",
                 sql.len(),
                 limits.effect_bytes
             ),
         ));
     }
     if sql.contains('\0') {
-        return Err(refusal(SqlErrorKind::Statement, "there is a NUL character in the SQL"));
+        return Err(refusal(SqlErrorKind::Statement, "the SQL contains a NUL character"));
     }
     if text::statements(sql).len() > 1 {
-        // Compiling them would take a part of the stack for each, and one text has room for many thousands.
+        // Compiling would recurse once per statement, and one text can hold many thousands.
         return Err(refusal(SqlErrorKind::Statement, SECOND));
     }
     refuse_by_word(sql)
 }
 
-const SECOND: &str = "there is a second statement after the first: send one at a time";
+const SECOND: &str = "the text contains more than one statement; send one at a time";
 
-/// What the authorizer is not asked about.
+/// Rejects statements for which SQLite does not call the authorizer.
 fn refuse_by_word(sql: &str) -> Result<(), Stop> {
     let word = Statement::first_word(sql);
     if word.eq_ignore_ascii_case("vacuum") {
         return Err(refusal(
             SqlErrorKind::Unsupported,
-            "VACUUM gives rows of some tables other rowids, and cannot be replicated",
+            "VACUUM cannot be replicated because it may change rowids",
         ));
     }
     Ok(())
 }
 
-/// SQLite's code for a foreign key that is violated.
+/// SQLite's extended result code for a foreign key violation.
 pub(super) const FOREIGN_KEY_CODE: i32 = ffi::SQLITE_CONSTRAINT_FOREIGNKEY;

@@ -1,20 +1,20 @@
-//! Making durable what is committed.
+//! Makes committed transactions durable, and checkpoints the WAL.
 //!
-//! Commits write to the WAL and do not wait for the disk. [`Syncer::sync`] waits for the WAL alone: one
-//! `fdatasync`, whatever the size of the database, which stops neither writer nor readers. When the
-//! WAL has grown it then moves its pages into the database file (a passive checkpoint, which
-//! waits for nobody and syncs both files itself).
+//! Commits write to the WAL without waiting for the disk. [`Syncer::sync`] syncs only the WAL: one
+//! `fdatasync` regardless of database size, which blocks neither the writer nor readers. If the WAL
+//! has grown, it then runs a passive checkpoint, which waits for no other connection and syncs both
+//! files.
 //!
-//! **After a power loss** the copy is what it was at some commit, no older than the last position that
-//! `sync` answered: SQLite takes from the WAL what has an unbroken chain of checksums up to a commit,
-//! and the database file is written only with what is durable in the WAL, and is synced before the
-//! WAL is used from its beginning again.
+//! **After a power loss** the copy is at some commit no older than the last position that `sync`
+//! returned. SQLite recovers the WAL up to the last commit with an unbroken checksum chain. The
+//! database file receives only frames that are durable in the WAL, and is synced before the WAL
+//! restarts.
 //!
-//! **After a failed sync** nothing is known of what it was to write, and later ones say nothing of it. So
-//! the copy has to be opened again, which writes all of the WAL anew (`wal`). Pages of the database file that
-//! could not be written are written again by the next checkpoint, for one counts only when they are synced; but
-//! for those of a checkpoint that readers have cut short, which waits until nobody has the copy open
-//! ([`super::SqliteEngine::open_after_a_fault`]).
+//! **After a failed sync** the affected data may be lost, and later syncs do not report that. The
+//! copy must be reopened, which rewrites the whole WAL (see `wal`). Database pages are rewritten by
+//! the next checkpoint, because a complete checkpoint counts only once it is synced. The exception
+//! is a checkpoint that readers cut short; then reopening waits until no connection has the copy
+//! open ([`super::SqliteEngine::open_after_a_fault`]).
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -27,27 +27,27 @@ use super::errors::fault;
 use super::ffi::file;
 use super::open::{self, Role, io_fault, read_meta, sync_directory, with_suffix};
 
-/// From so many pages on, the WAL is moved into the database file: SQLite's own measure, 4 MiB.
+/// Checkpoint once this many WAL pages are pending. SQLite's default, 4 MiB.
 const CHECKPOINT_PAGES: i64 = 1_000;
-/// A longer WAL is emptied when nothing is open. It grows while somebody always reads, for it is begun
-/// anew only by a transaction that nobody who reads frames of it stands in the way of.
+/// A larger WAL is truncated when no write transaction is open. The WAL grows under continuous
+/// reads, because it can restart only when no reader uses its frames.
 pub(super) const WAL_BYTES_MAX: u64 = 64 << 20;
-/// From here on whoever wants to read waits until it is emptied: those who take turns at long queries leave no moment
-/// for that.
+/// Above this size new reads wait until the WAL is truncated, because overlapping long queries
+/// would otherwise never allow it.
 const WAL_BYTES_FAR_TOO_MANY: u64 = 4 * WAL_BYTES_MAX;
 
-/// How long readers are waited for, while nobody can write. One that reads for longer, a whole copy for
-/// another server above all, bounds the WAL itself or ends.
+/// How long a truncation waits for readers while it blocks writes. Longer readers, such as snapshot
+/// transfers, limit the WAL's growth themselves or end.
 const PATIENCE: Duration = Duration::from_millis(100);
 
-/// Empties the WAL of the copy at `path`, which no query reads just now; its writer hardly waits. Whether it is empty:
-/// somebody else may read the copy.
+/// Truncates the WAL of the copy at `path` while no query is running, blocking its writer only
+/// briefly. Returns false if another reader prevented that.
 ///
 /// # Errors
-/// It cannot be moved into the database: it stays as it is.
+/// The checkpoint failed. The WAL is unchanged.
 pub(crate) fn empty_wal(path: &Path) -> Result<bool, Fault> {
     let mut syncer = Syncer::open(path)?;
-    // Most of it while others write.
+    // Do most of the work without blocking the writer.
     syncer.checkpoint("PASSIVE")?;
     file::sync(&syncer.conn).map_err(|code| {
         fault(&rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(code), None))
@@ -56,22 +56,22 @@ pub(crate) fn empty_wal(path: &Path) -> Result<bool, Fault> {
     Ok(syncer.wal_bytes() == 0)
 }
 
-/// Makes a copy durable; may run on another thread than its engine.
+/// Makes a copy durable. May run on a different thread than the engine.
 pub struct Syncer {
     conn: Connection,
     path: PathBuf,
     wal: PathBuf,
-    /// Open all the time: the system tells of a failed write once to each descriptor that was open then, and
-    /// other connections move the WAL too.
+    /// Kept open because the kernel reports a writeback error once to each descriptor that was open
+    /// at the time, and other connections sync the WAL too.
     wal_file: File,
     directory_synced: bool,
 }
 
 impl Syncer {
-    /// For the copy at `path`.
+    /// Opens a syncer for the copy at `path`.
     ///
     /// # Errors
-    /// It is not there, or is no copy.
+    /// The file is missing or is not a copy.
     pub fn open(path: &Path) -> Result<Self, Fault> {
         let conn = open::connect(path, Role::Applier)?;
         open::check(&conn)?;
@@ -81,10 +81,10 @@ impl Syncer {
         Ok(Self { conn, path: path.to_owned(), wal, wal_file, directory_synced: false })
     }
 
-    /// Makes durable what is committed, and says up to where.
+    /// Makes all commits durable and returns the durable position.
     ///
     /// # Errors
-    /// A [`Fault`]: nothing can be said then of what is durable, until the copy is opened again.
+    /// A [`Fault`]. Durability is then unknown until the copy is reopened.
     pub fn sync(&mut self) -> Result<Position, Fault> {
         let at = read_meta(&self.conn).map_err(|error| fault(&error))?.at;
         self.wal_file.sync_data().map_err(|error| io_fault(&self.wal, &error))?;
@@ -93,17 +93,18 @@ impl Syncer {
             self.directory_synced = true;
         }
         if self.waiting_pages()? >= CHECKPOINT_PAGES {
-            // What readers still need, or the writer adds meanwhile, stays for the next time.
+            // Frames that readers still need, or that are added meanwhile, remain for the next
+            // checkpoint.
             self.checkpoint("PASSIVE")?;
         }
         Ok(at)
     }
 
-    /// Empties a WAL that is longer than [`WAL_BYTES_MAX`]. To be called while the writer has nothing
-    /// open; whoever reads is waited for, but not long.
+    /// Truncates the WAL if it exceeds [`WAL_BYTES_MAX`], waiting briefly for readers. Call while
+    /// the writer has no open transaction.
     ///
     /// # Errors
-    /// A [`Fault`], as of [`Syncer::sync`].
+    /// A [`Fault`], as for [`Syncer::sync`].
     pub(super) fn bound_wal(&mut self) -> Result<(), Fault> {
         if self.wal_bytes() > WAL_BYTES_MAX {
             self.checkpoint("TRUNCATE")?;
@@ -111,20 +112,20 @@ impl Syncer {
         Ok(())
     }
 
-    /// Whether only readers can have kept the WAL from being emptied, and it is high time.
+    /// Whether the WAL is so large that readers must have been blocking its truncation.
     pub(super) fn is_overgrown(&self) -> bool {
         self.wal_bytes() > WAL_BYTES_FAR_TOO_MANY
     }
 
-    /// Leaves nothing in the WAL of a copy at rest: it would keep its room, and be read and written anew when the
-    /// copy is opened.
+    /// Truncates the WAL of an idle copy. It would otherwise occupy disk space and be rewritten on
+    /// the next opening.
     ///
     /// # Errors
-    /// A [`Fault`], as of [`Syncer::sync`].
+    /// A [`Fault`], as for [`Syncer::sync`].
     pub(super) fn rest(&mut self) -> Result<(), Fault> {
         if self.wal_bytes() > 0 {
             self.sync()?;
-            // Whoever reads just now keeps it as it is, until the next rest.
+            // An active reader prevents this; it is retried when the copy is next idle.
             self.checkpoint("TRUNCATE")?;
         }
         Ok(())
@@ -134,14 +135,14 @@ impl Syncer {
         self.wal_file.metadata().map_or(0, |wal| wal.len())
     }
 
-    /// How many pages of the WAL are not in the database file yet. The size of the WAL does not
-    /// tell: it is used again from its beginning, and keeps its length.
+    /// The number of WAL pages that are not checkpointed yet. The file size cannot tell, because a
+    /// restarted WAL keeps its length.
     fn waiting_pages(&mut self) -> Result<i64, Fault> {
         let (in_wal, moved) = self.checkpoint("NOOP")?;
         Ok(in_wal - moved)
     }
 
-    /// Pages that are in the WAL, and those of them that are in the database file.
+    /// Runs a checkpoint, and returns the number of pages in the WAL and how many are checkpointed.
     fn checkpoint(&mut self, mode: &str) -> Result<(i64, i64), Fault> {
         self.conn
             .query_row(&format!("PRAGMA wal_checkpoint({mode})"), [], |row| {

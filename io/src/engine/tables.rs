@@ -1,4 +1,4 @@
-//! What must be known of a table to name its rows and carry their values.
+//! The table information needed to identify rows and replicate their values.
 
 use rusqlite::types::Type;
 use rusqlite::{Connection, OptionalExtension as _};
@@ -13,45 +13,45 @@ const STORED: i64 = 3;
 pub(super) struct Column {
     /// Its name, quoted for SQL.
     pub(super) name: String,
-    /// Its number in the table, generated columns counted.
+    /// Its index in the table, counting generated columns.
     pub(super) number: usize,
-    /// Whether whole numbers become REAL in it.
+    /// Whether it has REAL affinity.
     pub(super) is_real: bool,
 }
 
-/// A column of the primary key of a table without rowids.
+/// A primary key column of a WITHOUT ROWID table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct KeyColumn {
-    /// Its place in [`Table::columns`].
+    /// Its index in [`Table::columns`].
     pub(super) place: usize,
-    /// It as the key compares it, for SQL: the key may have another collation than the column, and by
-    /// the column's one value could then name several rows.
+    /// The column with the key's collation, as SQL. Under the column's own collation, one value
+    /// might match several rows.
     pub(super) term: String,
 }
 
-/// A table whose rows are carried.
+/// A replicated table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Table {
     /// Its name as written in the schema.
     pub(super) name: String,
-    /// By what name SQL reaches the rowid, quoted; none in a table without rowids.
+    /// The SQL identifier for the rowid. `None` for a WITHOUT ROWID table.
     pub(super) rowid: Option<String>,
-    /// The columns that are carried.
+    /// The columns whose values are replicated.
     pub(super) columns: Vec<Column>,
     /// STORED generated columns. Each copy computes them, and checksums cover them.
     pub(super) stored: Vec<Column>,
     /// Filled in by [`Self::load_to_tell`] only.
     pub(super) expressions: Expressions,
-    /// Without rowids: the primary key.
+    /// The primary key of a WITHOUT ROWID table; otherwise empty.
     pub(super) key: Vec<KeyColumn>,
 }
 
-/// Why the rows of a table cannot be carried.
+/// Why a table cannot be loaded for replication.
 #[derive(Debug)]
 pub(super) enum TableError {
-    /// It is of a form that cannot be carried; what to say of it.
+    /// Its definition is unsupported. Contains the message for the user.
     Refused(String),
-    /// SQLite failed, or there is no such table.
+    /// SQLite failed, or the table does not exist.
     Sql(rusqlite::Error),
 }
 
@@ -61,7 +61,7 @@ impl From<rusqlite::Error> for TableError {
     }
 }
 
-/// A name as SQL takes it, whatever is in it.
+/// Quotes an SQL identifier.
 pub(super) fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
@@ -69,14 +69,14 @@ pub(super) fn quoted(name: &str) -> String {
 struct RawColumn {
     name: String,
     decltype: String,
-    /// Its place in the primary key, the first being 1; 0: it is not in it.
+    /// Its 1-based position in the primary key, or 0.
     key: i64,
     /// 0 for an ordinary column.
     hidden: i64,
 }
 
 impl Table {
-    /// What the schema says of table `name` of the main database.
+    /// Loads table `name` from the schema of the main database.
     ///
     /// # Errors
     /// See [`TableError`].
@@ -110,8 +110,8 @@ impl Table {
         Ok(Self { name, rowid, columns, stored, expressions: Expressions::default(), key })
     }
 
-    /// The same, of a table whose changes are to be told from now on. What an earlier release has told is applied
-    /// as it is.
+    /// Loads a table for change capture, with additional checks. The applier skips those checks, so
+    /// that it can still apply entries from earlier releases.
     ///
     /// # Errors
     /// See [`TableError`].
@@ -123,18 +123,18 @@ impl Table {
         if table.rowid.is_none() {
             let name = &table.name;
             if stored_columns(conn, name)? > raw.len() + 1 {
-                // The rows are stored with the key first. SQLite's preupdate hook reads as many columns as the
-                // table has, and one more; for what is behind it tells NULL.
+                // Rows are stored key first. SQLite's preupdate hook reads only the table's column
+                // count plus one, and reports NULL for anything beyond that.
                 return Err(TableError::Refused(format!(
-                    "table {name} cannot be replicated: its primary key names columns again, under other \
-                     collations, more than once; put those into UNIQUE indexes of their own"
+                    "table {name} cannot be replicated: its primary key repeats columns with \
+                     different collations more than once; use separate UNIQUE indexes for those"
                 )));
             }
         }
         Ok(table)
     }
 
-    /// `SELECT` of the rowid if there is one, the carried columns, and the STORED columns.
+    /// A `SELECT` of the rowid if there is one, the replicated columns and the STORED columns.
     pub(super) fn select(&self) -> String {
         let mut names: Vec<&str> = Vec::with_capacity(self.columns.len() + 1);
         names.extend(self.rowid.as_deref());
@@ -142,7 +142,7 @@ impl Table {
         format!("SELECT {} FROM main.{}", names.join(", "), quoted(&self.name))
     }
 
-    /// What names one row, from parameter `first` on, as a `WHERE` takes it.
+    /// The `WHERE` condition that identifies one row, with parameters numbered from `first`.
     pub(super) fn is_row(&self, first: usize) -> String {
         match &self.rowid {
             Some(rowid) => format!("{rowid} = ?{first}"),
@@ -155,8 +155,7 @@ impl Table {
     }
 }
 
-/// All of the terms. One AND behind the other would be as deep as they are many, and SQLite takes no more
-/// than 1,000 levels.
+/// Joins terms with AND as a balanced tree, because SQLite limits expression depth to 1,000.
 fn all_of(terms: &[String]) -> String {
     match terms {
         [] => "1".to_owned(),
@@ -168,7 +167,8 @@ fn all_of(terms: &[String]) -> String {
     }
 }
 
-/// Whether a column of this type has the affinity REAL: <https://www.sqlite.org/datatype3.html>, 3.1.
+/// Whether a declared type has REAL affinity. See section 3.1 of
+/// <https://www.sqlite.org/datatype3.html>.
 fn is_real(decltype: &str) -> bool {
     let decltype = decltype.to_ascii_uppercase();
     let has = |parts: &[&str]| parts.iter().any(|part| decltype.contains(part));
@@ -191,7 +191,7 @@ fn raw_columns(conn: &Connection, table: &str) -> rusqlite::Result<Vec<RawColumn
         .collect()
 }
 
-/// The primary key of a table without rowids, as the index has it that the table is.
+/// The primary key of a WITHOUT ROWID table, as defined by its clustered index.
 fn key_of(conn: &Connection, table: &str, columns: &[Column]) -> rusqlite::Result<Vec<KeyColumn>> {
     let mut statement = conn.prepare_cached(
         "SELECT x.cid, x.coll FROM pragma_index_list(?1) AS i, pragma_index_xinfo(i.name) AS x
@@ -210,7 +210,7 @@ fn key_of(conn: &Connection, table: &str, columns: &[Column]) -> rusqlite::Resul
     Ok(key)
 }
 
-/// How many columns the rows of a table without rowids are stored with.
+/// The number of columns stored per row of a WITHOUT ROWID table.
 fn stored_columns(conn: &Connection, table: &str) -> rusqlite::Result<usize> {
     conn.prepare_cached(
         "SELECT count(*) FROM pragma_index_list(?1) AS i, pragma_index_xinfo(i.name) AS x
@@ -219,8 +219,8 @@ fn stored_columns(conn: &Connection, table: &str) -> rusqlite::Result<usize> {
     .query_row([table], |row| Ok(usize::from(row.get::<_, u16>(0)?)))
 }
 
-/// The column that is another name of the rowid: an INTEGER PRIMARY KEY, unless an index of its own
-/// shows that it is none (`INTEGER PRIMARY KEY DESC` is such an oddity).
+/// The column that aliases the rowid: an INTEGER PRIMARY KEY without an index of its own. (`INTEGER
+/// PRIMARY KEY DESC` has an index and is not an alias.)
 fn rowid_alias(
     conn: &Connection,
     table: &str,

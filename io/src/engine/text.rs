@@ -1,21 +1,21 @@
-//! SQL as text: where one statement ends and the next begins.
+//! A minimal SQL lexer, used to split scripts into statements.
 
-/// What the text is made of, as far as SQLite's own `sqlite3_complete` looks at it.
+/// A token, at the granularity of SQLite's `sqlite3_complete`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Token<'s> {
-    /// Space, or a comment.
+    /// Whitespace or a comment.
     Space,
     /// `;`
     Semicolon,
-    /// A keyword, a name that is not quoted, or a number.
+    /// A keyword, an unquoted name or a number.
     Word(&'s str),
     /// A string or a quoted name, with its quotes.
     Quoted(&'s str),
-    /// Another character.
+    /// Any other character.
     Other(char),
 }
 
-/// Reads the token that `sql` begins with; what is behind it.
+/// Splits off the first token of `sql`.
 fn token(sql: &str) -> Option<(Token<'_>, &str)> {
     let first = sql.chars().next()?;
     let upto = |found: Option<usize>, length: usize| found.map_or(sql.len(), |at| at + length);
@@ -49,8 +49,8 @@ fn is_of_a_word(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_' || c == '$' || (!c.is_ascii() && c != '\u{feff}')
 }
 
-/// Where the scan of a script stands, by the rules of `sqlite3_complete`: a trigger ends at an `END`
-/// between two semicolons, every other statement at the first one.
+/// The state machine of `sqlite3_complete`. A trigger ends at an `END` between two semicolons, and
+/// any other statement at the first semicolon.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum State {
     #[default]
@@ -83,8 +83,8 @@ impl State {
     }
 }
 
-/// The statements of a script, without the semicolons that part them; what holds nothing but space and
-/// comments is none. Linear in the length of the script.
+/// Splits a script into statements, without the separating semicolons. Parts with only whitespace
+/// and comments are dropped. Runs in linear time.
 #[must_use]
 pub fn statements(script: &str) -> Vec<&str> {
     let mut found = Vec::new();
@@ -108,16 +108,16 @@ pub fn statements(script: &str) -> Vec<&str> {
     found
 }
 
-/// Reads a text line by line, each once, and knows whether it stands between statements.
+/// An incremental scanner that tracks whether the input so far ends between statements.
 #[derive(Default)]
 pub struct Scanner {
     state: State,
-    /// What ends the string or the comment that is open.
+    /// The terminator of the open string or comment.
     open: Option<&'static str>,
 }
 
 impl Scanner {
-    /// More of the text: whole lines, but for the last.
+    /// Scans more text, which must consist of whole lines except at the end of the input.
     pub fn feed(&mut self, text: &str) {
         let mut rest = text;
         loop {
@@ -133,7 +133,7 @@ impl Scanner {
         }
     }
 
-    /// Whether all statements have their end, and no comment is open.
+    /// Whether every statement is terminated and no comment is open.
     pub fn is_between(&self) -> bool {
         self.state == State::Start && self.open.is_none()
     }
@@ -147,14 +147,14 @@ fn missing_delimiter(token: &str) -> Option<&'static str> {
 }
 
 impl Token<'_> {
-    /// Whether it is this keyword or plain name.
+    /// Whether this is the given keyword or unquoted name, ignoring case.
     #[must_use]
     pub fn is(self, word: &str) -> bool {
         matches!(self, Self::Word(text) if text.eq_ignore_ascii_case(word))
     }
 }
 
-/// The tokens of a text, one after the other.
+/// An iterator over the tokens of a text.
 #[derive(Clone, Debug)]
 pub struct Tokens<'s>(pub &'s str);
 

@@ -1,4 +1,4 @@
-//! Hashing one state of a copy while its writer goes on.
+//! Hashes a consistent view of a copy while its writer continues.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use super::errors::{fault, without_panic};
 use super::hash;
 use super::open::{self, BEGIN, Role, read_meta, run};
 
-/// SQLite asks whether to go on after so many steps of its machine.
+/// The number of SQLite VM instructions between checks for cancellation.
 const STEPS: i32 = 10_000;
 
-/// A state of a copy, kept from being overwritten: the WAL grows while it is there.
+/// An open read transaction on a copy. The WAL grows while it exists.
 pub struct View {
     conn: Connection,
     scope: HashScope,
@@ -23,23 +23,23 @@ pub struct View {
 }
 
 impl View {
-    /// What is committed in the copy at `path` now.
+    /// Opens a view of the currently committed state of the copy at `path`.
     ///
     /// # Errors
-    /// It is not there, or is no copy.
+    /// The file is missing or is not a copy.
     pub(super) fn open(path: &Path, scope: HashScope) -> Result<Self, Fault> {
         let mut conn = open::connect(path, Role::Reader)?;
         let stop = Arc::new(AtomicBool::new(false));
         let stops = Arc::clone(&stop);
         conn.progress_handler(STEPS, Some(move || stops.load(Ordering::Relaxed)))
             .and_then(|()| run(&conn, BEGIN))
-            // The state is the one that the first read finds.
+            // The first read fixes the transaction's snapshot.
             .and_then(|()| read_meta(&conn))
             .map_err(|error| fault(&error))?;
         Ok(Self { conn, scope, stop })
     }
 
-    /// Its hash.
+    /// Hashes the view's content.
     ///
     /// # Errors
     /// A [`Fault`].
@@ -48,17 +48,17 @@ impl View {
     }
 }
 
-/// A view that is hashed on a thread of its own. Dropping it stops that.
+/// A background thread that hashes a view. Dropping it cancels the hash.
 pub struct Hashing {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Hashing {
-    /// Hashes `view`, and hands the result to `done`, on that thread.
+    /// Hashes `view` on a new thread and calls `done` there with the result.
     ///
     /// # Errors
-    /// There is no thread; `done` is not called.
+    /// The thread could not be spawned. `done` is not called.
     pub fn start(
         view: View,
         name: String,
@@ -67,11 +67,12 @@ impl Hashing {
         let stop = Arc::clone(&view.stop);
         let thread =
             Builder::new().name(name).spawn(move || done(without_panic(|| view.content_hash())));
-        let thread = thread.map_err(|error| Fault::Io(format!("no thread to hash: {error}")))?;
+        let thread =
+            thread.map_err(|error| Fault::Io(format!("cannot spawn the hash thread: {error}")))?;
         Ok(Self { stop, thread: Some(thread) })
     }
 
-    /// Whether it is done.
+    /// Whether the thread has finished.
     #[must_use]
     pub fn is_finished(&self) -> bool {
         self.thread.as_ref().is_none_or(JoinHandle::is_finished)
@@ -82,7 +83,7 @@ impl Drop for Hashing {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // It has panicked at worst, and has nobody to tell.
+            // The only possible error is a panic, which cannot be reported from here.
             let _ = thread.join();
         }
     }

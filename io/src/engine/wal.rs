@@ -1,14 +1,14 @@
-//! The WAL of a copy that is opened, written anew.
+//! Verifies and rewrites a copy's WAL when the copy is opened.
 //!
-//! What is found in it may stand in the system's memory only: a process that was killed had not synced it
-//! yet, or a sync has failed. After that the system takes for written what it could not write, no later
-//! sync says so again, and one day it is gone. So whatever a copy holds when it is opened is written once
-//! more, and synced, before anything rests on it: the log lets go of what is durable in the copy, and a
-//! checkpoint lays the pages of the WAL over those of the database.
+//! The WAL's content may exist only in the page cache, because the process was killed before
+//! syncing it or because a sync failed. After a failed sync the kernel marks the pages clean, later
+//! syncs succeed, and the data is lost on eviction. The WAL is therefore rewritten and synced
+//! before anything depends on it: log compaction relies on the copy being durable, and a checkpoint
+//! overwrites database pages with WAL frames.
 //!
-//! Part of it may be gone already, while somebody reads the copy: then SQLite goes on with what it remembers of
-//! the WAL, and does not look at its checksums. So they are looked at here. Once nobody has the copy open,
-//! SQLite finds out itself how far the WAL is whole, and the shard's log has the rest.
+//! Some frames may already be lost while a reader has the copy open. SQLite then trusts its WAL
+//! index and does not verify checksums, so they are verified here. Once no connection is open,
+//! SQLite's own recovery finds the intact prefix, and the shard's log supplies the rest.
 //!
 //! The format: <https://www.sqlite.org/fileformat2.html#walformat>.
 
@@ -25,25 +25,26 @@ use super::ffi::file;
 use super::open::{self, Role, io_fault, with_suffix};
 
 const HEADER_BYTES: usize = 32;
-/// Before each page.
+/// The size of the header that precedes each page.
 const FRAME_BYTES: usize = 24;
-/// So much is written anew at a time.
+/// Bytes rewritten at a time.
 const PIECE_BYTES: usize = 1 << 20;
-/// In the header: the checksums are over little-endian words.
+/// The header magic for checksums over little-endian words.
 const LITTLE_ENDIAN: u32 = 0x377f_0682;
-/// The same, over big-endian ones.
+/// The header magic for checksums over big-endian words.
 const BIG_ENDIAN: u32 = 0x377f_0683;
 
-/// Writes anew, and durably, what SQLite takes from the WAL of the copy at `path`, which nobody writes. `conn`
-/// is a connection to it that has not been used: it may find no page of the database whole.
+/// Rewrites and syncs the valid frames of the WAL of the copy at `path`, which must have no writer.
+/// `conn` must be a fresh, unconfigured connection, since the database pages may be unreadable.
 ///
 /// # Errors
-/// It cannot be written, or is not what was written: then the copy can be opened when nobody else has it open.
+/// The WAL cannot be written or fails verification. In the latter case the copy can be opened once
+/// all other connections are closed.
 pub(super) fn write_anew(conn: &Connection, path: &Path) -> Result<(), Fault> {
-    // The first who reads has SQLite look for the WAL. What else comes of it is said by those who read the
-    // content.
+    // The first read makes SQLite open the WAL. Errors are reported later, when the content is
+    // read.
     let _whatever = conn.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()));
-    // If that cannot be told, those will say why, too.
+    // An error here will also be reported by later reads.
     let (frames, _) = file::wal_frames(conn).unwrap_or_default();
     if frames == 0 {
         return Ok(());
@@ -58,12 +59,12 @@ pub(super) fn write_anew(conn: &Connection, path: &Path) -> Result<(), Fault> {
     written.map_err(failed)
 }
 
-/// Whether SQLite takes pages for moved into the database of the copy at `path` that were never synced there: those
-/// of a checkpoint that readers have cut short. What the system could not write of them is gone after a failed
-/// sync. When nobody has the copy open any more, whoever opens it next moves all of them anew.
+/// Whether SQLite considers pages checkpointed that were never synced in the database file, because
+/// readers cut the checkpoint short. Such pages may be lost after a failed sync. Once all
+/// connections are closed, the next opening checkpoints them again.
 ///
 /// # Errors
-/// It cannot be opened.
+/// The file cannot be opened.
 pub(super) fn is_partly_moved(path: &Path) -> Result<bool, Fault> {
     let conn = open::connect_plainly(path, Role::Applier)?;
     let _whatever = conn.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()));
@@ -71,7 +72,7 @@ pub(super) fn is_partly_moved(path: &Path) -> Result<bool, Fault> {
     Ok((1..frames).contains(&moved))
 }
 
-/// Writes the first bytes of a file where they are.
+/// Rewrites the first `bytes` of a file in place.
 fn write_over(file: &File, bytes: u64) -> std::io::Result<()> {
     let mut piece = vec![0; PIECE_BYTES];
     let mut at = 0;
@@ -85,7 +86,7 @@ fn write_over(file: &File, bytes: u64) -> std::io::Result<()> {
     Ok(())
 }
 
-/// How long a WAL of so many frames is, all of which are as they were written.
+/// Verifies the checksums of the first `frames` frames, and returns their end offset.
 fn whole(file: &File, frames: u32) -> std::io::Result<u64> {
     let mut header = [0; HEADER_BYTES];
     file.read_exact_at(&mut header, 0)?;
@@ -93,7 +94,7 @@ fn whole(file: &File, frames: u32) -> std::io::Result<u64> {
     sums.add(&header[..24]);
     let known = [LITTLE_ENDIAN, BIG_ENDIAN].contains(&word(&header, 0));
     if !known || !sums.are_at(&header, 24) {
-        return Err(lost("its header"));
+        return Err(lost("the header"));
     }
     let mut frame = vec![0; FRAME_BYTES + word(&header, 8) as usize];
     let mut at = HEADER_BYTES as u64;
@@ -111,17 +112,18 @@ fn whole(file: &File, frames: u32) -> std::io::Result<u64> {
 
 fn lost(what: &str) -> Error {
     let text = format!(
-        "the disk has lost {what}; the copy is opened as soon as nobody reads it, and goes on from its log"
+        "WAL data was lost on disk ({what}); the copy will be reopened once all readers have \
+         closed it, and will recover from its log"
     );
     Error::new(ErrorKind::InvalidData, text)
 }
 
-/// The word at a place of a header, all of which are big-endian.
+/// Reads the big-endian word at offset `at`.
 fn word(header: &[u8], at: usize) -> u32 {
     header[at..at + 4].iter().fold(0, |word, byte| word << 8 | u32::from(*byte))
 }
 
-/// Over all from the header on.
+/// The running WAL checksum, starting at the header.
 struct Sums {
     little_endian: bool,
     sums: (u32, u32),

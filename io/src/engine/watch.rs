@@ -1,4 +1,4 @@
-//! Stops a statement that takes too long, or whose effects have become too large, or that nobody needs.
+//! Interrupts a statement that runs too long, produces too many effects, or whose copy is closing.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -10,16 +10,17 @@ use rusqlite::{Connection, InterruptHandle};
 use super::errors::fault;
 use super::watchdog;
 
-/// How many steps of SQLite's machine pass between two looks at the clock: some 20 µs.
+/// The number of SQLite VM instructions between deadline checks, about 20 µs.
 pub(super) const STEPS: i32 = 2_000;
 
-/// What the progress handler looks at, and the [`watchdog`].
+/// The limits of one connection's running statement, checked by the progress handler and the
+/// [`watchdog`].
 pub(super) struct Watch {
     interrupt: InterruptHandle,
-    /// Held while something is interrupted, so that it is not what comes after.
+    /// Held while interrupting, so that a late interrupt cannot hit the next statement.
     limits: Mutex<()>,
     start: Instant,
-    /// Nanoseconds after `start`; the maximum while nothing is limited.
+    /// Nanoseconds after `start`, or `u64::MAX` while no limit is active.
     deadline: AtomicU64,
     given_up: AtomicBool,
     late: AtomicBool,
@@ -28,10 +29,10 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// Limits what `conn` runs from now on.
+    /// Installs the progress handler on `conn` and registers it with the watchdog.
     ///
     /// # Errors
-    /// There is no thread that looks after it.
+    /// The watchdog thread cannot be started.
     pub(super) fn over(conn: &mut Connection) -> Result<Arc<Self>, Fault> {
         let watch = Arc::new(Self {
             interrupt: conn.get_interrupt_handle(),
@@ -45,23 +46,24 @@ impl Watch {
         let stops = Arc::clone(&watch);
         conn.progress_handler(STEPS, Some(move || stops.stops())).map_err(|error| fault(&error))?;
         let guarded = watchdog::guard(&watch);
-        guarded
-            .map_err(|error| Fault::Io(format!("no thread to stop late statements: {error}")))?;
+        guarded.map_err(|error| {
+            Fault::Io(format!("cannot start the statement watchdog thread: {error}"))
+        })?;
         Ok(watch)
     }
 
-    /// Once `closing` is set, no time is left for anything that is limited.
+    /// Treats every active deadline as expired once `closing` is set.
     pub(super) fn ends_with(&self, closing: Arc<AtomicBool>) {
-        // It is said once, when the copy has been opened.
+        // Called only once, after the copy is opened.
         let _ = self.closing.set(closing);
     }
 
-    /// From now on `time_ms` milliseconds are allowed.
+    /// Sets a deadline of `time_ms` milliseconds from now.
     pub(super) fn begin(&self, time_ms: u64) {
         self.begin_at(Instant::now(), time_ms);
     }
 
-    /// Until `time_ms` milliseconds after `begun` something may run.
+    /// Sets a deadline of `time_ms` milliseconds after `begun`.
     pub(super) fn begin_at(&self, begun: Instant, time_ms: u64) {
         let deadline =
             begun.duration_since(self.start).saturating_add(Duration::from_millis(time_ms));
@@ -69,7 +71,7 @@ impl Watch {
         watchdog::wake();
     }
 
-    /// Nothing is limited any more.
+    /// Clears the deadline.
     pub(super) fn end(&self) {
         self.limit(u64::MAX);
     }
@@ -81,7 +83,7 @@ impl Watch {
         self.late.store(false, Ordering::Relaxed);
     }
 
-    /// Interrupts what runs if its time is over; whether anything limited runs.
+    /// Interrupts the connection if its deadline has passed. Returns whether a deadline is active.
     pub(super) fn look(&self) -> bool {
         let _nothing_else_begins = self.limits.lock().unwrap_or_else(PoisonError::into_inner);
         if self.deadline.load(Ordering::Relaxed) == u64::MAX {
@@ -93,17 +95,17 @@ impl Watch {
         true
     }
 
-    /// The statement is to be stopped, for its effects fit nowhere.
+    /// Aborts the statement because its effects exceed the size limit.
     pub(super) fn give_up(&self) {
         self.given_up.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the effects became too large.
+    /// Whether the statement was aborted for exceeding the size limit.
     pub(super) fn has_given_up(&self) -> bool {
         self.given_up.load(Ordering::Relaxed)
     }
 
-    /// Whether the time is over; looks at the clock.
+    /// Whether the deadline has passed. Reads the clock.
     pub(super) fn is_late(&self) -> bool {
         let deadline = self.deadline.load(Ordering::Relaxed);
         if deadline == u64::MAX {
@@ -119,7 +121,7 @@ impl Watch {
         late
     }
 
-    /// What the progress handler answers: whether to stop.
+    /// The progress handler's result: whether to interrupt the statement.
     pub(super) fn stops(&self) -> bool {
         self.has_given_up() || self.is_late()
     }

@@ -1,8 +1,9 @@
-//! Interrupts statements that the progress handler does not reach.
+//! A watchdog thread that interrupts statements the progress handler cannot reach.
 //!
-//! SQLite asks that handler between two steps of its machine, and one step may read a whole table:
-//! `SELECT count(*)` does. Such steps look at a mark instead, which only another thread can set. One thread
-//! does that for all connections of the process, and sleeps while none of them runs anything that is limited.
+//! SQLite calls the progress handler only between VM instructions, and one instruction may scan a
+//! whole table, as in `SELECT count(*)`. Such instructions check only the interrupt flag, which
+//! another thread must set. One thread serves all connections of the process, and sleeps while no
+//! deadline is active.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
@@ -12,19 +13,19 @@ use std::time::Duration;
 use super::ffi::memory;
 use super::watch::Watch;
 
-/// How long something may run on after its time: it costs a look at all connections.
+/// The polling interval, and thus how far a statement can overrun its deadline.
 const LOOK: Duration = Duration::from_millis(250);
 
 static WATCHED: Mutex<Vec<Weak<Watch>>> = Mutex::new(Vec::new());
 static THREAD: OnceLock<Thread> = OnceLock::new();
 static ASLEEP: AtomicBool = AtomicBool::new(false);
-/// Copies that rest have freed memory.
+/// Set when idle copies have freed memory that should be returned to the operating system.
 static FREED: AtomicBool = AtomicBool::new(false);
 
-/// Looks after one more connection from now on.
+/// Registers a connection's watch.
 ///
 /// # Errors
-/// There is no thread to be had for it.
+/// The thread cannot be spawned.
 pub(super) fn guard(watch: &Arc<Watch>) -> std::io::Result<()> {
     let mut watched = WATCHED.lock().unwrap_or_else(PoisonError::into_inner);
     watched.retain(|watch| watch.strong_count() > 0);
@@ -33,22 +34,22 @@ pub(super) fn guard(watch: &Arc<Watch>) -> std::io::Result<()> {
     prepare()
 }
 
-/// Starts the thread, if it does not run yet: before any copy takes what threads there are, for none can be opened
-/// without it.
+/// Starts the thread if it is not running. Call early: no copy can be opened without it, and copies
+/// may use up the available threads.
 ///
 /// # Errors
-/// There is no thread to be had.
+/// The thread cannot be spawned.
 pub(crate) fn prepare() -> std::io::Result<()> {
-    // One at a time.
+    // The lock prevents two threads from being spawned.
     let _watched = WATCHED.lock().unwrap_or_else(PoisonError::into_inner);
     if THREAD.get().is_none() {
-        let thread = Builder::new().name("late statements".to_owned()).spawn(look_after)?;
+        let thread = Builder::new().name("sql-watchdog".to_owned()).spawn(look_after)?;
         THREAD.get_or_init(|| thread.thread().clone());
     }
     Ok(())
 }
 
-/// Something limited begins; its [`Watch`] says so already.
+/// Wakes the thread. Call after setting a [`Watch`]'s deadline.
 pub(super) fn wake() {
     if ASLEEP.load(Ordering::Relaxed)
         && ASLEEP.swap(false, Ordering::Relaxed)
@@ -58,7 +59,7 @@ pub(super) fn wake() {
     }
 }
 
-/// Has the thread give back to the system, for all copies at once, what those that rest have freed.
+/// Asks the thread to return freed memory to the operating system, once for all copies.
 pub(super) fn tidy_up() {
     let watched = WATCHED.lock().unwrap_or_else(PoisonError::into_inner);
     FREED.store(true, Ordering::Relaxed);
@@ -72,7 +73,8 @@ fn look_after() {
             memory::give_back();
         }
         if !look() {
-            // Who begins now finds this so, or is seen: both pass the lock of the same watch.
+            // No wakeup is lost: a new statement either sees this flag or is seen by the check
+            // below, because both sides take the same watch's lock.
             ASLEEP.store(true, Ordering::Relaxed);
             if look() || FREED.load(Ordering::Relaxed) {
                 ASLEEP.store(false, Ordering::Relaxed);
@@ -85,7 +87,7 @@ fn look_after() {
     }
 }
 
-/// Interrupts what is late; whether anything runs that is limited.
+/// Interrupts overdue statements, and returns whether any deadline is active.
 fn look() -> bool {
     let watched = WATCHED.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let running = watched.iter().filter_map(Weak::upgrade).filter(|watch| watch.look());

@@ -1,9 +1,10 @@
-//! The address that others are told, followed through what becomes of the host's interfaces.
+//! Chooses the address that this node advertises to its peers, and updates it as the host's
+//! interfaces change.
 //!
-//! A node that listens on all addresses has to choose the one that it names, mostly before anybody
-//! has reached it: an interface may have no address yet, or one that many hosts have, as behind the
-//! network translation of a virtual machine. So the choice is made again whenever the interfaces
-//! change, and when a link shows which of the addresses others reach.
+//! A node that listens on all addresses must pick one to advertise, usually before any peer has
+//! connected. At that point an interface may have no address yet, or one that is not unique, such
+//! as a virtual machine's address behind NAT. The choice is therefore re-evaluated when the
+//! interfaces change and when a link shows which address peers can reach.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -19,38 +20,40 @@ use super::interfaces::{self, HostAddress};
 use super::shared::Shared;
 use crate::config::Patterns;
 
-/// Between two looks at the host's interfaces.
+/// Interval between scans of the host's interfaces.
 const POLL: Duration = Duration::from_secs(1);
 
-/// What links have shown of an address of this host; the best first.
+/// What the links have shown about the reachability of a local address. Ordered from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Shown {
-    /// Another host has reached it.
+    /// Another host has connected to this address.
     Reached,
-    /// Another host was reached from it.
+    /// This node has connected to another host from this address.
     Used,
-    /// Nothing.
+    /// No link has used this address.
     Nothing,
 }
 
-/// The address, and what it is chosen by.
+/// The advertised address and the inputs for choosing it.
 pub(crate) struct Advertised {
-    /// The bound address, which stands for all, and the filter; `None`: an operator has chosen.
+    /// The wildcard bind address and the interface filter, or `None` if the operator configured the
+    /// address.
     choice: Option<(IpAddr, Patterns)>,
     state: Mutex<State>,
 }
 
 struct State {
     address: SocketAddr,
-    /// Never more than the host has addresses.
+    /// The evidence for each local address. Bounded by the number of addresses of the host.
     shown: BTreeMap<IpAddr, Shown>,
 }
 
 impl Advertised {
-    /// The public address, or else the bound one, or else the best of this host.
+    /// Uses the configured public address, or else a specific bind address, or else the best
+    /// address of this host.
     ///
     /// # Errors
-    /// [`StartError::Interfaces`], [`StartError::NoInterface`].
+    /// [`StartError::Interfaces`] or [`StartError::NoInterface`].
     pub(crate) fn new(config: &NetConfig, local: SocketAddr) -> Result<Self, StartError> {
         let public = config.public_address.map(|public| public.with_bound_port(local.port()));
         let chosen = public.or_else(|| Some(local).filter(|local| !local.ip().is_unspecified()));
@@ -73,21 +76,21 @@ impl Advertised {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What others are to dial, as far as is known now.
+    /// Returns the address that peers should currently dial.
     pub(crate) fn address(&self) -> SocketAddr {
         self.state().address
     }
 
-    /// Whether an operator has chosen it: it never changes then.
+    /// Whether the operator configured the address, in which case it never changes.
     pub(crate) fn is_chosen(&self) -> bool {
         self.choice.is_none()
     }
 
-    /// Notes what a link between the address `local` of this host and `peer` shows. Returns whether
-    /// others are to be told another address from now on.
+    /// Records a link between the local address `local` and `peer`. Returns whether the advertised
+    /// address changed.
     pub(crate) fn linked(&self, local: IpAddr, peer: IpAddr, shown: Shown) -> bool {
         let (local, peer) = (local.to_canonical(), peer.to_canonical());
-        // A link within the host says nothing of what others reach.
+        // A link within this host shows nothing about reachability from other hosts.
         if self.is_chosen() || local.is_loopback() || local == peer {
             return false;
         }
@@ -102,8 +105,9 @@ impl Advertised {
         interfaces::list().is_ok_and(|all| self.follow(&all))
     }
 
-    /// Chooses anew among the addresses that the host has now. Returns whether the choice is another
-    /// one. While the host has none, the last one stands: it is the likeliest to come back.
+    /// Chooses again among the host's current addresses and returns whether the choice changed. If
+    /// the host has no address, the previous one is kept, because it is the most likely to come
+    /// back.
     fn follow(&self, all: &[HostAddress]) -> bool {
         let Some((bind, filter)) = &self.choice else { return false };
         let mut state = self.state();
@@ -115,7 +119,7 @@ impl Advertised {
         true
     }
 
-    /// Follows the interfaces until the transport stops.
+    /// Polls the interfaces until the transport stops.
     pub(crate) async fn watch(shared: Arc<Shared>) {
         let mut poll = interval(POLL);
         poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -129,7 +133,7 @@ impl Advertised {
                     let _ = shared.events.send(NetEvent::Moved).await;
                 }
                 Ok(_) => {}
-                Err(error) => tracing::debug!(%error, "interfaces cannot be listed"),
+                Err(error) => tracing::debug!(%error, "cannot list network interfaces"),
             }
         }
     }
@@ -154,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_comes_late_is_told_and_stays_while_it_is_gone_for_a_while() {
+    fn late_address_is_advertised_and_kept_while_absent() {
         let late = advertised("127.0.0.1:2434");
         let lo = host(1, "lo", "127.0.0.1");
         assert!(!late.follow(std::slice::from_ref(&lo)));
@@ -166,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_others_reach_is_told_rather_than_the_first_interfaces() {
+    fn address_used_by_links_is_preferred_over_the_first_interface() {
         let address = advertised("10.0.2.15:2434");
         let all = [host(2, "eth0", "10.0.2.15"), host(3, "eth1", "192.168.56.3")];
         assert!(!address.follow(&all));

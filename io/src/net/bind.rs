@@ -1,4 +1,5 @@
-//! Opening sockets: the listener on the first free port, and connections from allowed ports.
+//! Opens TCP sockets: the listener on the first free port, and outgoing connections from the
+//! allowed source ports.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -10,57 +11,60 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::config::NetConfig;
 
-/// How many connections may wait to be accepted.
+/// The listen backlog.
 const BACKLOG: u32 = 1_024;
 
-/// The transport cannot start.
+/// An error while starting the transport.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// Every port that may be used is taken.
+    /// All ports of the configured range are in use.
     #[error(
-        "no free port on {ip}: {first} to {last} are all taken; \
-         choose another with --port, or raise port-count in hazelcast.xml"
+        "no free port on {ip}: ports {first} to {last} are all in use; choose another with \
+         --port, or raise port-count in hazelcast.xml"
     )]
     NoFreePort {
-        /// Where.
+        /// The bind address.
         ip: IpAddr,
-        /// The first that was tried.
+        /// The first port of the range.
         first: u16,
-        /// The last.
+        /// The last port of the range.
         last: u16,
     },
-    /// The one port that may be used is taken.
+    /// The only configured port is in use.
     #[error(
-        "port {port} on {ip} is taken by another process; choose another with --port, \
-         or set auto-increment=\"true\" in hazelcast.xml"
+        "port {port} on {ip} is already in use; choose another with --port, or set \
+         auto-increment=\"true\" in hazelcast.xml"
     )]
     PortTaken {
-        /// Where.
+        /// The bind address.
         ip: IpAddr,
-        /// Which.
+        /// The port.
         port: u16,
     },
-    /// The address is none of this host's.
-    #[error("cannot listen on {ip}: this host has no such address; see --bind and `ip address`")]
+    /// The bind address does not belong to this host.
+    #[error(
+        "cannot listen on {ip}: this host has no such address; compare --bind with the output of \
+         `ip address`"
+    )]
     NoSuchAddress {
-        /// The address.
+        /// The bind address.
         ip: IpAddr,
     },
-    /// No interface passes the `interfaces` filter.
+    /// No local address matches the `interfaces` filter.
     #[error(
-        "none of this host's addresses matches <interfaces> {filter}; \
-         correct the list in hazelcast.xml, or disable it"
+        "no local address matches <interfaces> {filter}; correct the list in hazelcast.xml, or \
+         disable it"
     )]
     NoInterface {
         /// The filter.
         filter: String,
     },
-    /// The system refused.
+    /// Binding or listening failed for another reason.
     #[error("cannot listen on {addr}: {error}")]
     Listen {
-        /// Where.
+        /// The address to listen on.
         addr: SocketAddr,
-        /// What the system said.
+        /// The I/O error.
         error: io::Error,
     },
     /// The interfaces of the host cannot be listed.
@@ -68,25 +72,26 @@ pub enum StartError {
     Interfaces(io::Error),
     /// The multicast socket cannot be opened.
     #[error(
-        "cannot receive multicast on {group}: {error}; choose another multicast-port, \
-         or switch multicast off and list the members under <tcp-ip>"
+        "cannot receive multicast on {group}: {error}; choose another multicast-port, or disable \
+         multicast and list the members under <tcp-ip>"
     )]
     Multicast {
-        /// Group and port.
+        /// The multicast group and port.
         group: SocketAddr,
-        /// What the system said.
+        /// The I/O error.
         error: io::Error,
     },
-    /// The group is not one.
-    #[error("{0} is no multicast group: use an address from 224.0.0.0 to 239.255.255.255")]
+    /// The configured group is not a multicast address.
+    #[error("{0} is not a multicast address; use one from 224.0.0.0 to 239.255.255.255")]
     NotAGroup(std::net::Ipv4Addr),
 }
 
-/// Listens on the preferred port, or else the first free one of the configured range.
+/// Listens on the preferred port if it is free, or else on the first free port of the configured
+/// range.
 pub(crate) fn listen(config: &NetConfig) -> Result<TcpListener, StartError> {
     let ports = config.ports();
     let ip = match config.bind {
-        // A host may know nothing of IPv6: all of its addresses are IPv4 then.
+        // Fall back to IPv4 on a host without IPv6 support.
         IpAddr::V6(all) if all.is_unspecified() && TcpSocket::new_v6().is_err() => {
             IpAddr::V4(Ipv4Addr::UNSPECIFIED)
         }
@@ -117,7 +122,7 @@ fn listen_on(addr: SocketAddr, reuse: bool) -> io::Result<TcpListener> {
     }
     socket.set_reuseaddr(reuse)?;
     socket.bind(addr)?;
-    // Two sockets may bind one port with SO_REUSEADDR; only one of them can listen.
+    // With SO_REUSEADDR two sockets can bind the same port, so a conflict may show only here.
     socket.listen(BACKLOG)
 }
 
@@ -125,7 +130,7 @@ fn socket_for(addr: SocketAddr) -> io::Result<TcpSocket> {
     if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
 }
 
-/// Where dialled connections come from.
+/// The source address and ports of outgoing connections.
 #[derive(Clone, Debug)]
 pub(crate) struct Outbound {
     bind: IpAddr,
@@ -145,11 +150,11 @@ impl Outbound {
         self.bind.is_loopback() && !to.is_loopback() && UdpSocket::bind((to, 0)).is_err()
     }
 
-    /// Connects from the bound address and one of the allowed ports. `start` says with which of
-    /// them to begin, so that dials at one time do not all try the same.
+    /// Connects from the bind address and one of the allowed source ports. `start` selects the
+    /// first port to try, so that concurrent dials do not all compete for the same one.
     ///
     /// # Errors
-    /// What the system says; `AddrInUse` when every allowed port is taken.
+    /// The connection error, or `AddrInUse` if all allowed ports are in use.
     pub(crate) async fn connect(&self, to: SocketAddr, start: usize) -> io::Result<TcpStream> {
         let ports: Vec<u16> = self.ports.iter().cloned().flatten().collect();
         if ports.is_empty() {
@@ -180,7 +185,7 @@ impl Outbound {
             socket.bind(SocketAddr::new(if bound_ip { self.bind } else { unspecified }, port))?;
         }
         let stream = socket.connect(to).await?;
-        // A free local port that is dialled can, by chance, be connected to itself.
+        // Dialing an unused local port can result in a TCP self-connection.
         if stream.local_addr()? == stream.peer_addr()? {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }

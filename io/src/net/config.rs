@@ -1,4 +1,4 @@
-//! What the transport is told once, at its start.
+//! The configuration of the transport, fixed at startup.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -7,70 +7,71 @@ use std::time::Duration;
 use super::credentials::Credentials;
 use crate::config::Patterns;
 
-/// The first port that is tried unless another is configured.
+/// The default first port for peer connections.
 pub const PORT_DEFAULT: u16 = 2434;
-/// How many ports are tried by default (`port-count` of `hazelcast.xml`).
+/// The default number of ports to try (`port-count` in `hazelcast.xml`).
 pub const PORT_COUNT_DEFAULT: u16 = 100;
 
-/// Everything the transport needs to know. [`NetConfig::new`] gives the defaults.
+/// The configuration of the transport. [`NetConfig::new`] provides the defaults.
 #[derive(Clone, Debug)]
 pub struct NetConfig {
-    /// What both ends of a link must prove to know.
+    /// The shared secret that both sides of a link must prove they know.
     pub credentials: Credentials,
-    /// The address to listen on; `0.0.0.0` means all of IPv4, and `::` all there are, of both kinds.
+    /// The address to listen on. `0.0.0.0` means all IPv4 addresses, and `::` all IPv4 and IPv6
+    /// addresses.
     pub bind: IpAddr,
-    /// The first port to try; 0 lets the system choose.
+    /// The first port to try. 0 lets the OS choose.
     pub port: u16,
-    /// Whether the next port is tried when one is taken.
+    /// Whether to try the next port if one is in use.
     pub port_auto_increment: bool,
-    /// How many ports are tried; ignored unless `port_auto_increment`. At least 1 is tried.
+    /// The number of ports to try, at least 1. Ignored unless `port_auto_increment` is set.
     pub port_count: u16,
-    /// The port that is tried before all others, if it is one of those that may be taken: where the
-    /// node listened last, so that it is found again where it was.
+    /// The port to try first, if it is within the range. This is the port of the previous run, so
+    /// that peers find a restarted node at its old address.
     pub port_preferred: Option<u16>,
-    /// `SO_REUSEADDR` on the listener: a restarted node gets its port back at once.
+    /// Whether to set `SO_REUSEADDR`, which lets a restarted node bind its port again immediately.
     pub reuse_address: bool,
-    /// The ports that dialled connections may come from; empty: the system chooses.
+    /// The allowed source ports of outgoing connections. If empty, the OS chooses.
     pub outbound_ports: Vec<RangeInclusive<u16>>,
-    /// What others are told to dial, when it differs from the bound address.
+    /// The address to advertise, if it differs from the bind address.
     pub public_address: Option<PublicAddress>,
-    /// The `interfaces` filter: which of this host's addresses may be used. Empty: all.
+    /// The local addresses that may be used (`<interfaces>`). Empty means all.
     pub interfaces: Patterns,
-    /// Multicast discovery; `None`: off.
+    /// Multicast discovery, or `None` to disable it.
     pub multicast: Option<MulticastConfig>,
-    /// Bounds and time-outs.
+    /// Limits and timeouts.
     pub limits: NetLimits,
 }
 
-/// The address that others are told.
+/// An explicitly configured address to advertise to peers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PublicAddress {
-    /// The address.
+    /// The IP address.
     pub ip: IpAddr,
-    /// The port; `None`: the one that was bound.
+    /// The port. `None` means the listening port.
     pub port: Option<u16>,
 }
 
-/// How announcements are multicast (IPv4).
+/// Settings for IPv4 multicast announcements.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MulticastConfig {
-    /// The group.
+    /// The multicast group address.
     pub group: Ipv4Addr,
     /// The UDP port, the same on all nodes.
     pub port: u16,
-    /// How many routers a datagram may pass; 1 stays on the wire, 0 on the host.
+    /// The time to live. 1 restricts datagrams to the local network, and 0 to this host.
     pub ttl: u8,
-    /// Whether other nodes of this host get what this one sends over a real interface. On the
-    /// loopback interface they always do.
+    /// Whether other nodes on this host receive datagrams sent on a non-loopback interface
+    /// (`IP_MULTICAST_LOOP`). On the loopback interface they always do.
     pub loopback: bool,
-    /// Whose datagrams are heeded (`trusted-interfaces`). Empty: everyone's.
+    /// The source addresses whose datagrams are accepted (`<trusted-interfaces>`). Empty means all.
     pub trusted: Patterns,
-    /// Between two looks at the host's interfaces, to join again on one that has come back.
+    /// Interval between interface scans, which rejoin the group on an interface that has come back.
     pub poll: Duration,
 }
 
 impl Default for MulticastConfig {
-    /// The group and port that OrientDB ships, other nodes of the host included.
+    /// The group and port of OrientDB's default file, with delivery to other nodes on this host.
     fn default() -> Self {
         Self {
             group: Ipv4Addr::new(235, 1, 1, 1),
@@ -83,35 +84,37 @@ impl Default for MulticastConfig {
     }
 }
 
-/// Every bound and time-out of the transport.
+/// Limits and timeouts of the transport.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NetLimits {
-    /// How long a TCP connection may take to open.
+    /// Timeout for opening a TCP connection.
     pub connect_timeout: Duration,
-    /// How long a handshake may take, from the first byte to the last.
+    /// Timeout for the whole handshake.
     pub handshake_timeout: Duration,
-    /// How many incoming connections may be in their handshake at once.
+    /// Maximum number of concurrent incoming handshakes.
     pub half_open_max: usize,
-    /// How many of those may come from one address.
+    /// Maximum number of concurrent incoming handshakes from one IP address.
     pub half_open_per_source_max: usize,
-    /// How many of those may come from one IPv6 /64: whoever has one address of it may have them all,
-    /// but it may as well be the network of many hosts. The rest is left for others.
+    /// Maximum number of concurrent incoming handshakes from one IPv6 /64. A /64 may be one
+    /// attacker or a network of many legitimate hosts, so the limit is high but leaves slots for
+    /// other networks.
     pub half_open_per_network_max: usize,
-    /// How long a refusal is held back after a source's first failure; doubles with each one.
+    /// Delay before rejecting a source's first failed handshake. It doubles with each further
+    /// failure.
     pub penalty_first: Duration,
-    /// The longest a refusal is held back.
+    /// Maximum delay before rejecting a failed handshake.
     pub penalty_max: Duration,
-    /// How many dials may be under way at once.
+    /// Maximum number of concurrent dials.
     pub dials_max: usize,
-    /// How many links may be open at once.
+    /// Maximum number of open links.
     pub links_max: usize,
-    /// How much may wait to be written on one link, in bytes, while the peer takes nothing. A link that would
-    /// hold more is closed. At least two packets of the longest kind are always allowed, and never more than
-    /// eight times as much.
+    /// Soft limit on the bytes queued for one link. Above it, the link is closed if the peer has
+    /// not read for `unread_max`. At eight times the limit it is closed regardless. The effective
+    /// limit is at least two packets of maximum size.
     pub write_queue_bytes_max: usize,
-    /// A peer that has taken nothing for so long does not read.
+    /// A peer that has accepted no data for this long is considered stalled.
     pub unread_max: Duration,
-    /// How long a link that is closed may take to deliver what was sent on it before.
+    /// How long a closing link may take to deliver its queued packets.
     pub flush_timeout: Duration,
 }
 
@@ -135,7 +138,8 @@ impl Default for NetLimits {
 }
 
 impl NetConfig {
-    /// All addresses, port 2434 or one of the 99 after it, multicast on.
+    /// The defaults: listen on all addresses at the first free port from 2434 to 2533, with
+    /// multicast enabled.
     #[must_use]
     pub fn new(credentials: Credentials) -> Self {
         Self {
@@ -154,7 +158,7 @@ impl NetConfig {
         }
     }
 
-    /// The ports that may be taken: the first and, with auto-increment, those after it.
+    /// The candidate ports: the first one and, with auto-increment, those that follow.
     pub(crate) fn ports(&self) -> RangeInclusive<u16> {
         if !self.port_auto_increment || self.port == 0 {
             return self.port..=self.port;
@@ -162,7 +166,7 @@ impl NetConfig {
         self.port..=self.port.saturating_add(self.port_count.max(1) - 1)
     }
 
-    /// The same in the order in which they are tried.
+    /// The candidate ports in the order to try them.
     pub(crate) fn ports_in_order(&self) -> impl Iterator<Item = u16> + use<> {
         let preferred = self.port_preferred.filter(|port| self.ports().contains(port));
         preferred.into_iter().chain(self.ports().filter(move |port| Some(*port) != preferred))
@@ -170,7 +174,7 @@ impl NetConfig {
 }
 
 impl PublicAddress {
-    /// The whole address, given the port that was bound.
+    /// Returns the socket address, using `bound` if no port is configured.
     pub(crate) fn with_bound_port(self, bound: u16) -> SocketAddr {
         SocketAddr::new(self.ip, self.port.unwrap_or(bound))
     }

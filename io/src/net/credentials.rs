@@ -1,4 +1,4 @@
-//! What a node proves to know: group, password and encryption settings, stretched into one key.
+//! Derives the cluster's shared key from the group name, password and encryption settings.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,18 +6,19 @@ use std::sync::Arc;
 use argon2::{Algorithm, Argon2, Params, Version};
 use zeroize::Zeroizing;
 
-/// The contexts of every blake3 key derivation of this file; each is used for one thing only.
+/// BLAKE3 key derivation contexts. Each is used for exactly one purpose.
 const SALT_CONTEXT: &str = "quorate 2026 node credentials: argon2 salt of a group";
 const INPUT_CONTEXT: &str = "quorate 2026 node credentials: argon2 input";
 const SETTINGS_CONTEXT: &str = "quorate 2026 node credentials: hash of encryption settings";
 
-/// Memory of one Argon2 pass, in KiB (OWASP's first recommendation for Argon2id: 19 MiB, 2, 1).
+/// Argon2 memory cost in KiB. The parameters follow OWASP's recommendation for Argon2id: 19 MiB, 2
+/// passes, 1 lane.
 const ARGON2_MEMORY_KIB: u32 = 19 * 1024;
 const ARGON2_PASSES: u32 = 2;
 const ARGON2_LANES: u32 = 1;
 
-/// `<symmetric-encryption>`: must be equal on all nodes. The cipher is always a modern AEAD, so
-/// the algorithm named in the file is not part of it.
+/// The `<symmetric-encryption>` settings, which must be equal on all nodes. The configured
+/// algorithm is omitted, because the cipher is always the same AEAD.
 #[derive(Clone, PartialEq, Eq)]
 pub struct EncryptionSettings {
     /// `password`.
@@ -34,28 +35,28 @@ impl fmt::Debug for EncryptionSettings {
     }
 }
 
-/// The key that group, password and encryption settings make together. Two nodes whose keys
-/// differ refuse each other, and neither can tell which of the three was different.
+/// The key derived from the group name, password and encryption settings. Nodes with different keys
+/// reject each other without learning which input differed.
 #[derive(Clone)]
 pub struct Credentials {
     secrets: Arc<Secrets>,
 }
 
 struct Secrets {
-    /// The password of the key exchange. Never sent, nor anything that allows to guess it offline.
+    /// The SPAKE2 password. Neither it nor anything that allows offline guessing is ever sent.
     key: Zeroizing<[u8; 32]>,
-    /// Goes into the transcript; never sent either.
+    /// Hash of the encryption settings. It is mixed into the transcript and never sent.
     settings: Zeroizing<[u8; 32]>,
-    /// Random: what this process knows itself by.
+    /// A random value that identifies this process.
     mark: [u8; 16],
 }
 
 impl Credentials {
-    /// Stretches the password with Argon2id. Takes some tens of milliseconds and 19 MiB on
-    /// purpose: call it once a process, and clone the result.
+    /// Stretches the password with Argon2id. This deliberately takes tens of milliseconds and 19
+    /// MiB, so call it once per process and clone the result.
     ///
     /// # Panics
-    /// Never: the parameters of Argon2 are constants within its limits.
+    /// Does not panic in practice: the Argon2 parameters are valid constants.
     #[must_use]
     pub fn derive(group: &str, password: &str, encryption: Option<&EncryptionSettings>) -> Self {
         let salt = blake3::derive_key(SALT_CONTEXT, group.as_bytes());
@@ -68,19 +69,20 @@ impl Credentials {
             .hash_password_into(input.as_slice(), &salt, key.as_mut_slice())
             .unwrap_or_else(|e| unreachable!("constant lengths are valid for Argon2: {e}"));
         let mut mark = [0; 16];
-        // Without randomness a copy of this node would be taken for this node itself, as if there
-        // were no marks; nothing else rests on it.
+        // If the RNG fails, the id stays zero, and a duplicate of this node would be mistaken for
+        // this process. Nothing else depends on it.
         let _ = getrandom::fill(&mut mark);
         Self { secrets: Arc::new(Secrets { key, settings, mark }) }
     }
 
-    /// The password of the key exchange.
+    /// The SPAKE2 password.
     pub(crate) fn key(&self) -> &[u8; 32] {
         &self.secrets.key
     }
 
-    /// What this process knows itself by, so that a node that meets its own id knows whether it
-    /// has dialled itself or met a copy of its data directory. Sent encrypted only.
+    /// Identifies this process. A node that meets its own node id uses this to distinguish a
+    /// connection to itself from a process that runs on a copy of its data directory. Only sent
+    /// encrypted.
     pub(crate) fn mark(&self) -> [u8; 16] {
         self.secrets.mark
     }
@@ -97,7 +99,7 @@ impl fmt::Debug for Credentials {
     }
 }
 
-/// Every field with its length before it, so that no two settings make the same bytes.
+/// Hashes the settings. Each field is length-prefixed, so the encoding is unambiguous.
 fn settings_hash(encryption: Option<&EncryptionSettings>) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new_derive_key(SETTINGS_CONTEXT);
     match encryption {

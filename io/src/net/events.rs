@@ -1,4 +1,4 @@
-//! What the transport tells the runtime.
+//! Events and counters that the transport reports to the runtime.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,191 +9,198 @@ use thiserror::Error;
 
 use super::frame::FrameError;
 
-/// Something that happened. All but the last mean what [`quorate_core::Input`] says of them.
+/// An event from the transport. Except for `Trouble`, each corresponds to a
+/// [`quorate_core::Input`].
 #[derive(Debug)]
 pub enum NetEvent {
     /// A link is open, authenticated and encrypted.
     LinkUp {
-        /// Its name, never used again.
+        /// The link's id, which is never reused.
         link: LinkId,
-        /// The other end.
+        /// The node at the other end.
         peer: NodeId,
-        /// The address that was dialled; `None` if the peer dialled.
+        /// The address that was dialed, or `None` for an incoming connection.
         dialed: Option<SocketAddr>,
         /// Whether both ends of the connection are on this host.
         same_host: bool,
     },
-    /// A link is gone.
+    /// A link was closed by the peer or has failed.
     LinkDown {
-        /// Which.
+        /// The link.
         link: LinkId,
     },
-    /// A dial came to nothing.
+    /// A dial failed.
     DialFailed {
-        /// What was dialled.
+        /// The address that was dialed.
         addr: SocketAddr,
-        /// Why.
+        /// The cause.
         error: DialError,
     },
-    /// A peer dialled and could not prove that it knows group, password and settings.
+    /// An incoming connection failed authentication.
     PeerRefused {
-        /// From where it came.
+        /// Its source address.
         from: SocketAddr,
     },
-    /// One packet, whole and decrypted.
+    /// A complete packet was received and decrypted.
     Packet {
-        /// On which link.
+        /// The link on which it arrived.
         link: LinkId,
-        /// Its bytes.
+        /// The packet.
         bytes: Bytes,
     },
-    /// A datagram of the multicast group, from a trusted address.
+    /// A multicast datagram was received from a trusted address.
     Datagram {
-        /// From where.
+        /// Its source address.
         from: SocketAddr,
-        /// What it holds.
+        /// Its payload.
         bytes: Bytes,
     },
-    /// Others reach this node at another address from now on: [`Transport::advertised_addr`].
+    /// The advertised address has changed. See [`Transport::advertised_addr`].
     ///
     /// [`Transport::advertised_addr`]: super::Transport::advertised_addr
     Moved,
-    /// Something for the log; core does not need to know.
+    /// A condition to log. It is not passed to the core.
     Trouble(Trouble),
 }
 
-/// Something an operator may want to know. Said when it begins, not each time it is noticed.
+/// A network condition for the operator's log. Reported when it starts, not every time it is
+/// observed.
 #[derive(Debug, Error)]
 pub enum Trouble {
-    /// A node of another version, dialled or dialling.
+    /// A peer uses a different handshake version.
     #[error(
-        "the node at {peer} speaks version {theirs} of the node protocol, this one version \
-         {ours}: run versions of Quorate that fit together"
+        "incompatible node protocol: {peer} uses version {theirs} and this node uses version \
+         {ours}; run compatible Quorate releases"
     )]
     VersionMismatch {
-        /// Where it is.
+        /// The peer's address.
         peer: SocketAddr,
-        /// Its version.
+        /// The peer's version.
         theirs: u16,
-        /// This node's.
+        /// This node's version.
         ours: u16,
     },
-    /// A node that is bound to loopback was pointed at another host.
+    /// A node that is bound to loopback was asked to dial another host.
     #[error(
         "cannot connect to {peer}: this node is bound to loopback; to reach other hosts, start it \
          with --password-file and without a loopback --bind"
     )]
     BeyondLoopback {
-        /// The address that was not dialled.
+        /// The address that was not dialed.
         peer: SocketAddr,
     },
-    /// Two processes have one node id.
+    /// Another process uses this node's id.
     #[error(
-        "the node at {peer} has the id of this node: one data directory is a copy of the other; \
-         the older one stops by itself once it meets a server that knows so: if neither does, stop \
-         the one that is not wanted, and start it again with an empty directory"
+        "duplicate node id: the node at {peer} has the same id as this node, so one data \
+         directory is a copy of the other. The outdated node stops once it contacts a server that \
+         detects this. If neither stops, stop the unwanted node and restart it with an empty data \
+         directory"
     )]
     SameNodeId {
-        /// Where the other one is.
+        /// The other process's address.
         peer: SocketAddr,
     },
-    /// Something that is no node, dialled or dialling.
-    #[error("what is at {peer} is no Quorate node: check the member list and the port")]
+    /// The other end of a connection does not use the node protocol.
+    #[error("{peer} is not a Quorate node; check the member list and the port")]
     NotQuorate {
-        /// Where it is.
+        /// The remote address.
         peer: SocketAddr,
     },
-    /// Connections come faster than their handshakes end.
-    #[error("too many connections are in their handshake: {from} was sent away")]
+    /// An incoming connection exceeded the limit on concurrent handshakes.
+    #[error("connection from {from} rejected: too many concurrent handshakes")]
     TooManyHandshakes {
-        /// From where.
+        /// Its source address.
         from: SocketAddr,
     },
-    /// Too many links.
-    #[error("there are {max} links already: {peer} was sent away")]
+    /// An incoming connection exceeded the limit on open links.
+    #[error("connection from {peer} rejected: the limit of {max} peer connections is reached")]
     TooManyLinks {
-        /// From where.
+        /// Its source address.
         peer: SocketAddr,
-        /// The bound.
+        /// The limit.
         max: usize,
     },
-    /// Connections cannot be accepted for the moment.
-    #[error("connections cannot be accepted: {error}; is the limit of open files too low?")]
+    /// Accepting a connection failed.
+    #[error("cannot accept peer connections: {error}; check the open file limit (ulimit -n)")]
     Accept {
-        /// What the system said.
+        /// The I/O error.
         error: io::Error,
     },
-    /// A peer does not read what is sent to it.
-    #[error("the node {peer} does not read: {queued_bytes} bytes wait, its link is closed")]
+    /// A link was closed because the peer does not read fast enough.
+    #[error(
+        "closed the connection to node {peer}: it is not reading fast enough ({queued_bytes} \
+         bytes queued)"
+    )]
     SlowPeer {
-        /// Which link.
+        /// The link.
         link: LinkId,
-        /// Which node.
+        /// The peer.
         peer: NodeId,
-        /// How much waits.
+        /// The size of the write queue in bytes.
         queued_bytes: usize,
     },
-    /// What came on a link, or was to go out on it, is no stream of packets.
-    #[error("the link to the node {peer} is closed: {error}")]
+    /// A link was closed because of an invalid incoming record or an oversized packet.
+    #[error("closed the connection to node {peer}: {error}")]
     BadFrame {
-        /// Which link.
+        /// The link.
         link: LinkId,
-        /// Which node.
+        /// The peer.
         peer: NodeId,
-        /// What was wrong.
+        /// The framing error.
         error: FrameError,
     },
-    /// Multicast on an interface does not work for the moment; it is tried again.
-    #[error("multicast on {interface} does not work: {error}; it is tried again every second")]
+    /// Multicast is failing on an interface and will be retried.
+    #[error("multicast failed on {interface}: {error}; retrying every second")]
     MulticastFailing {
-        /// Which interface.
+        /// The interface name and address.
         interface: String,
-        /// What the system said.
+        /// The I/O error.
         error: io::Error,
     },
-    /// Multicast on an interface works, for the first time or again.
+    /// Multicast started working on an interface, or recovered.
     #[error("multicast discovery is active on {interface}")]
     MulticastWorks {
-        /// Which interface.
+        /// The interface name and address.
         interface: String,
     },
-    /// An interface that was used for multicast is gone or down; it is awaited.
-    #[error("the interface {interface} is gone or down; multicast goes on there when it is back")]
+    /// An interface used for multicast is down or was removed.
+    #[error("interface {interface} is down or was removed; multicast resumes when it is back")]
     InterfaceGone {
-        /// Which interface.
+        /// The interface name and address.
         interface: String,
     },
-    /// There is nothing to multicast on.
-    #[error("no interface is up that multicast may use; waiting for one")]
+    /// No interface is usable for multicast.
+    #[error("no usable interface for multicast discovery; waiting for one to come up")]
     NoMulticastInterface,
-    /// The host has addresses of IPv6 alone.
+    /// The host has only IPv6 connectivity, so IPv4 announcements do not leave it.
     #[error(
-        "this host has no IPv4 address beside its own loopback, and nodes announce themselves over IPv4: those on \
-         other hosts are not found; list them under <tcp-ip> in a file for --config"
+        "multicast discovery cannot find nodes on other hosts: it requires IPv4, and this host \
+         has no IPv4 address other than loopback; list the nodes under <tcp-ip> in the --config \
+         file"
     )]
     AnnouncedHereAlone,
 }
 
-/// What was refused and dropped since the start.
+/// Transport counters since startup.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct NetCounters {
-    /// Peers that could not prove that they know the credentials.
+    /// Incoming connections that failed authentication.
     pub peers_refused: u64,
-    /// Connections that were closed before a handshake: too many at once.
+    /// Incoming connections rejected by the limit on concurrent handshakes.
     pub handshakes_turned_away: u64,
-    /// Handshakes that ended in time-out, loss or garbage.
+    /// Incoming handshakes that failed through a timeout, a lost connection or invalid data.
     pub handshakes_broken: u64,
-    /// Links closed because of what came on them.
+    /// Links closed because of a framing error.
     pub links_bad: u64,
-    /// Links closed because the peer did not read.
+    /// Links closed because the peer did not read fast enough.
     pub links_slow: u64,
-    /// Datagrams above the bound.
+    /// Datagrams dropped for exceeding the size limit.
     pub datagrams_oversized: u64,
-    /// Datagrams from addresses that are not trusted.
+    /// Datagrams dropped because their source is not trusted.
     pub datagrams_untrusted: u64,
-    /// Datagrams dropped because the runtime was behind, or the socket was full.
+    /// Datagrams dropped because the event channel or the socket buffer was full.
     pub datagrams_dropped: u64,
-    /// Datagrams delivered.
+    /// Datagrams delivered to the runtime.
     pub datagrams_received: u64,
     /// Links opened.
     pub links_opened: u64,

@@ -1,9 +1,9 @@
-//! Packets on a link: cut into records, sealed, and put together again.
+//! Framing on a link: splits packets into encrypted records and reassembles them.
 //!
-//! A link carries records: a length of two bytes (big endian) and so many sealed bytes. The
-//! plaintext of all records, one after the other, is a stream of packets: a length of four bytes
-//! and so many bytes. Small packets share a record; a long one spans several. Both lengths are
-//! checked against their bounds before anything is kept for them.
+//! A record is a 2-byte big-endian length followed by that many bytes of ciphertext. The
+//! concatenated plaintext of all records is a stream of packets, each a 4-byte length followed by
+//! that many bytes. Small packets share a record, and a large one spans several. Both lengths are
+//! checked against their limits before memory is allocated for them.
 
 use bytes::{Buf, Bytes, BytesMut};
 use quorate_core::wire::PACKET_BYTES_MAX;
@@ -13,54 +13,55 @@ use super::handshake::session::{
     Opener, PLAIN_BYTES_MAX, RECORD_BYTES_MAX, Sealer, SessionError, TAG_BYTES,
 };
 
-/// The length before each record, in bytes.
+/// Size of a record's length prefix in bytes.
 pub const RECORD_HEAD_BYTES: usize = 2;
-/// The length before each packet, in bytes.
+/// Size of a packet's length prefix in bytes.
 pub const PACKET_HEAD_BYTES: usize = 4;
-/// Room is made for so much of a packet before it has come.
+/// Maximum bytes reserved in advance for a packet that has not fully arrived.
 const ROOM_BYTES_MAX: usize = 512 * 1024;
 
-/// What came on a link is no stream of packets: close it.
+/// A framing error. The link must be closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum FrameError {
-    /// A record too short to hold anything.
-    #[error("a record of {bytes} bytes, too short to hold anything")]
+    /// A record has no payload beyond its authentication tag.
+    #[error("record of {bytes} bytes is too short to contain a payload")]
     RecordTooShort {
-        /// Its length.
+        /// The record's length.
         bytes: usize,
     },
-    /// A packet above the bound.
-    #[error("a packet of {bytes} bytes; at most {PACKET_BYTES_MAX} are allowed")]
+    /// A packet exceeds the size limit.
+    #[error("packet of {bytes} bytes exceeds the limit of {PACKET_BYTES_MAX} bytes")]
     PacketTooLong {
-        /// The length it claims.
+        /// The packet's declared length.
         bytes: usize,
     },
-    /// It does not authenticate.
+    /// A record could not be encrypted or authenticated.
     #[error(transparent)]
     Session(#[from] SessionError),
 }
 
-/// Makes the bytes that go out.
+/// Encodes outgoing packets as encrypted records.
 pub struct FrameWriter {
     sealer: Sealer,
     /// Plaintext that does not fill a record yet.
     plain: Vec<u8>,
-    /// Records to be written.
+    /// Encrypted records that are ready to be written.
     out: Vec<u8>,
 }
 
 impl FrameWriter {
-    /// For one direction of a link.
+    /// Creates the writer for the outgoing direction of a link.
     #[must_use]
     pub fn new(sealer: Sealer) -> Self {
         Self { sealer, plain: Vec::new(), out: Vec::new() }
     }
 
-    /// Adds a packet. Full records are sealed at once, the rest when [`FrameWriter::flush`] is
-    /// called or enough has come together.
+    /// Appends a packet. Full records are encrypted immediately. The remainder is buffered until it
+    /// fills a record or [`FrameWriter::flush`] is called.
     ///
     /// # Errors
-    /// [`FrameError::PacketTooLong`], before anything is written; [`FrameError::Session`].
+    /// [`FrameError::PacketTooLong`], in which case nothing was appended, or
+    /// [`FrameError::Session`].
     pub fn push(&mut self, packet: &[u8]) -> Result<(), FrameError> {
         let too_long = FrameError::PacketTooLong { bytes: packet.len() };
         if packet.len() > PACKET_BYTES_MAX {
@@ -76,7 +77,7 @@ impl FrameWriter {
             if self.plain.is_empty()
                 && let Some((record, later)) = bytes.split_at_checked(PLAIN_BYTES_MAX)
             {
-                // A whole record at once need not be put together first.
+                // Encrypt a full record directly from the input, without copying it to the buffer.
                 self.seal(record)?;
                 bytes = later;
                 continue;
@@ -93,7 +94,7 @@ impl FrameWriter {
         Ok(())
     }
 
-    /// Seals what is left into a last, shorter record.
+    /// Encrypts the buffered plaintext as a final, shorter record.
     ///
     /// # Errors
     /// [`FrameError::Session`].
@@ -111,57 +112,58 @@ impl FrameWriter {
     fn seal(&mut self, plain: &[u8]) -> Result<(), FrameError> {
         let sealed = plain.len() + TAG_BYTES;
         let Ok(length) = u16::try_from(sealed) else {
-            unreachable!("a record of {sealed} bytes was cut above {RECORD_BYTES_MAX}")
+            unreachable!("record of {sealed} bytes exceeds the maximum of {RECORD_BYTES_MAX}")
         };
         self.out.extend_from_slice(&length.to_be_bytes());
         Ok(self.sealer.seal(plain, &mut self.out)?)
     }
 
-    /// The records made so far.
+    /// Returns the encrypted records produced so far.
     #[must_use]
     pub fn sealed(&self) -> &[u8] {
         &self.out
     }
 
-    /// Makes room for the records of packets of so many bytes in all, so that they are not moved while
-    /// they grow in number.
+    /// Reserves output capacity for the records of a packet of `bytes` bytes, to avoid
+    /// reallocation.
     pub fn reserve(&mut self, bytes: usize) {
         let records = bytes / PLAIN_BYTES_MAX + 1;
         let heads = records * (RECORD_HEAD_BYTES + TAG_BYTES);
         self.out.reserve(PACKET_HEAD_BYTES + bytes + heads);
     }
 
-    /// Forgets the records made so far: they are written. Memory beyond `keep` bytes is returned.
+    /// Clears the output after it has been written, and shrinks its buffer to `keep` bytes.
     pub fn written(&mut self, keep: usize) {
         self.out.clear();
         self.out.shrink_to(keep);
     }
 }
 
-/// Reads the bytes that come in.
+/// Decodes incoming encrypted records into packets.
 pub struct FrameReader {
     opener: Opener,
-    /// Bytes as they came. Holds less than one record whenever all packets have been taken.
+    /// Received ciphertext. Holds less than one record once all packets have been taken.
     sealed: BytesMut,
     packets: PacketReader,
 }
 
 impl FrameReader {
-    /// For one direction of a link.
+    /// Creates the reader for the incoming direction of a link.
     #[must_use]
     pub fn new(opener: Opener) -> Self {
         Self { opener, sealed: BytesMut::new(), packets: PacketReader::default() }
     }
 
-    /// Where bytes from the wire are to be appended. Take all packets before more are read.
+    /// Returns the buffer to append received bytes to. Take all complete packets before appending
+    /// more.
     pub fn buffer(&mut self) -> &mut BytesMut {
         &mut self.sealed
     }
 
-    /// The next whole packet, if there is one.
+    /// Returns the next complete packet, if any.
     ///
     /// # Errors
-    /// [`FrameError`]: nothing that comes on the link can be trusted any more.
+    /// [`FrameError`]. No further data on the link can be trusted.
     pub fn next_packet(&mut self) -> Result<Option<Bytes>, FrameError> {
         loop {
             if let Some(packet) = self.packets.next_packet()? {
@@ -176,7 +178,7 @@ impl FrameReader {
     fn open_record(&mut self) -> Result<bool, FrameError> {
         let Some(head) = self.sealed.first_chunk::<RECORD_HEAD_BYTES>() else { return Ok(false) };
         let length = usize::from(u16::from_be_bytes(*head));
-        // An empty record would be work for nothing, without end.
+        // Reject empty records: a peer could send them endlessly to consume CPU.
         if length <= TAG_BYTES {
             return Err(FrameError::RecordTooShort { bytes: length });
         }
@@ -184,27 +186,28 @@ impl FrameReader {
             return Ok(false);
         };
         let opener = &mut self.opener;
-        // With the room of the whole record it is opened where it is to lie.
+        // Providing space for the whole record, including its tag, allows decrypting in place.
         self.packets.fill(length, |plain| opener.open(record, plain))?;
         self.sealed.advance(RECORD_HEAD_BYTES + length);
         Ok(true)
     }
 
-    /// Bytes held, decrypted or not: at most a packet and two records.
+    /// Returns the number of buffered bytes, encrypted or not. This is at most one packet plus two
+    /// records.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
         self.sealed.len() + self.packets.held_bytes()
     }
 }
 
-/// Cuts the decrypted stream into packets.
+/// Splits the decrypted stream into packets.
 #[derive(Default)]
 pub struct PacketReader {
     plain: BytesMut,
 }
 
 impl PacketReader {
-    /// Appends what `fill` writes into `bytes` bytes, as many of them as it says.
+    /// Lets `fill` write into `bytes` bytes of new space, and keeps as many bytes as it returns.
     fn fill<E>(
         &mut self,
         bytes: usize,
@@ -219,8 +222,8 @@ impl PacketReader {
         Ok(())
     }
 
-    /// Makes room for `bytes` more, and for a part of the packet that they are of: one that is long is
-    /// moved a few times at most, and one that is only claimed to be long costs little.
+    /// Reserves `bytes` more, plus up to [`ROOM_BYTES_MAX`] for the rest of the current packet. A
+    /// large packet is then reallocated only a few times, while a false length costs little memory.
     fn reserve(&mut self, bytes: usize) {
         if self.plain.capacity() - self.plain.len() >= bytes {
             return;
@@ -236,10 +239,10 @@ impl PacketReader {
         self.plain.extend_from_slice(bytes);
     }
 
-    /// The next whole packet, if there is one. Room for it is made only as its bytes come.
+    /// Returns the next complete packet, if any. Memory is allocated only as its bytes arrive.
     ///
     /// # Errors
-    /// [`FrameError::PacketTooLong`], as soon as the length is read.
+    /// [`FrameError::PacketTooLong`], as soon as the length prefix is read.
     pub fn next_packet(&mut self) -> Result<Option<Bytes>, FrameError> {
         let Some(head) = self.plain.first_chunk::<PACKET_HEAD_BYTES>() else { return Ok(None) };
         let claimed = u32::from_be_bytes(*head);
@@ -254,7 +257,7 @@ impl PacketReader {
         Ok(Some(self.plain.split_to(length).freeze()))
     }
 
-    /// Bytes held: never more than one packet and what was fed after it.
+    /// Returns the number of buffered bytes: at most one packet plus the bytes fed after it.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
         self.plain.len()

@@ -1,4 +1,4 @@
-//! The addresses of this host, and which of them to use.
+//! Lists the host's network addresses and selects those to use for multicast and to advertise.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,7 +10,7 @@ use crate::config::Patterns;
 /// One address of one interface.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct HostAddress {
-    /// The system's number of the interface; a new one when it is made anew.
+    /// The OS index of the interface. It changes when the interface is recreated.
     pub(crate) index: u32,
     /// The interface's name.
     pub(crate) name: String,
@@ -18,22 +18,22 @@ pub(crate) struct HostAddress {
     pub(crate) ip: IpAddr,
     /// Whether the interface is up and has a carrier.
     pub(crate) up: bool,
-    /// Whether it leads to one other host only, as tunnels do.
+    /// Whether the interface is point-to-point, such as a tunnel.
     pub(crate) point_to_point: bool,
 }
 
-/// An interface to send to a multicast group and to be a member of it on.
+/// An interface on which to join the multicast group and send to it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct MulticastInterface {
-    /// The system's number of it.
+    /// The OS index of the interface.
     pub(crate) index: u32,
-    /// The address that datagrams come from.
+    /// The source address of outgoing datagrams.
     pub(crate) ip: Ipv4Addr,
-    /// Its name.
+    /// The interface's name.
     pub(crate) name: String,
 }
 
-/// All addresses of the host, as they are now.
+/// Lists the host's current addresses.
 pub(crate) fn list() -> io::Result<Vec<HostAddress>> {
     let mut all: Vec<HostAddress> = if_addrs::get_if_addrs()?
         .into_iter()
@@ -45,15 +45,18 @@ pub(crate) fn list() -> io::Result<Vec<HostAddress>> {
             name: found.name,
         })
         .collect();
-    // In the system's order an interface's own address comes before one that moves from host to host.
+    // The sort is stable, so an interface's primary address stays ahead of any floating address.
     all.sort_by_key(|host| host.index);
     Ok(all)
 }
 
-/// Where to multicast: 127.0.0.1 alone when bound to loopback; the interface of the bound address
-/// when bound to one; otherwise every interface that is up, not loopback, not a tunnel, and let
-/// through by the filter. A host that has no network at all uses loopback, so that several nodes
-/// on it find each other. One address an interface, the first.
+/// Selects the interfaces for multicast, each with its first matching address.
+///
+/// - Bound to loopback: only the loopback interface.
+/// - Bound to a specific address: the interface of that address.
+/// - Otherwise: every interface that is up and allowed by the filter, except loopback and tunnels.
+///
+/// A host without any network uses loopback, so that its nodes still find each other.
 pub(crate) fn for_multicast(
     all: &[HostAddress],
     bind: IpAddr,
@@ -85,10 +88,14 @@ pub(crate) fn for_multicast(
     usable(!has_network && bind.is_unspecified())
 }
 
-/// The address to tell others when listening on all: one that is routed before a link-local one (of
-/// IPv6 those are of no use, for each host calls its interfaces otherwise), networks before the bridges of containers, what is up before what is not, those that links have
-/// shown to work before others, networks before tunnels, IPv4 before IPv6, then the first.
-/// `None` when the filter lets none through; loopback when there is nothing else.
+/// Selects the address to advertise when listening on all addresses.
+///
+/// In order of priority, it prefers routable over link-local addresses, physical networks over
+/// container bridges, interfaces that are up, addresses that links have used, networks over
+/// tunnels, IPv4 over IPv6, and finally the first listed. IPv6 link-local addresses are never used,
+/// because their scope id differs from host to host.
+///
+/// If no address qualifies, returns loopback when the filter is empty and `None` otherwise.
 pub(crate) fn best(
     all: &[HostAddress],
     bind: IpAddr,
@@ -116,26 +123,26 @@ pub(crate) fn best(
     }
 }
 
-/// The loopback address to listen on, if the filter allows one and no other address of this host.
+/// Returns the loopback address to listen on if the filter allows one and no other local address.
 #[must_use]
 pub fn loopback_only(filter: &Patterns) -> Option<IpAddr> {
     let is_network = |host: &HostAddress| !host.ip.is_loopback() && filter.allows(host.ip);
     if filter.0.is_empty() || list().ok()?.iter().any(is_network) {
         return None;
     }
-    // 127.0.0.2 and up are usable although the system does not list them.
+    // 127.0.0.2 and above are usable although the OS does not list them.
     let v4 = (1..=u16::MAX).map(u16::to_be_bytes).map(|[c, d]| IpAddr::from([127, 0, c, d]));
     v4.chain([Ipv6Addr::LOCALHOST.into()]).find(|ip| filter.allows(*ip))
 }
 
-/// Whether an interface is one of those that containers and virtual machines of this host are behind, by how they
-/// are called: it has the same address on every host.
+/// Whether the name suggests a bridge or virtual interface for local containers or virtual
+/// machines. These usually have the same address on every host.
 pub(crate) fn is_of_containers(name: &str) -> bool {
     const BEGINNINGS: [&str; 12] = [
         "docker", "veth", "virbr", "cni", "flannel", "podman", "nerdctl", "lxcbr", "lxdbr",
         "incusbr", "vboxnet", "vmnet",
     ];
-    // Docker's own bridges; people call theirs br-lan or br-ex.
+    // Docker names its bridges "br-" plus 12 hex digits, unlike real ones such as br-lan or br-ex.
     let is_number = |rest: &str| rest.len() == 12 && rest.bytes().all(|b| b.is_ascii_hexdigit());
     BEGINNINGS.iter().any(|begins| name.starts_with(begins))
         || name.strip_prefix("br-").is_some_and(is_number)
@@ -146,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hosts_own_bridge_is_told_from_those_of_containers() {
+    fn container_bridges_are_recognized_by_name() {
         for name in ["docker0", "br-0123456789ab", "lxcbr0", "vboxnet0", "veth12ab"] {
             assert!(is_of_containers(name), "{name}");
         }
@@ -159,8 +166,8 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_an_interface_was_given_later_is_not_taken_for_its_own() {
-        // As `keepalived` does it.
+    fn floating_address_is_not_preferred_over_the_primary() {
+        // A second address, as added by `keepalived`.
         let all = [host(2, "eth0", "10.0.0.12"), host(2, "eth0", "10.0.0.5")];
         let none = Patterns::default();
         assert_eq!(best(&all, ANY, &none, |_| Shown::Nothing), "10.0.0.12".parse().ok());
@@ -195,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn multicast_uses_every_network_by_default_and_loopback_alone_when_bound_there() {
+    fn multicast_interfaces_follow_the_bind_address_and_filter() {
         let none = Patterns::default();
         assert_eq!(names(&for_multicast(&machine(), ANY, &none)), ["docker0", "eth0", "eth1"]);
         let loopback = "127.0.0.1".parse().unwrap();
@@ -207,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interface_that_is_down_is_not_used() {
+    fn interface_that_is_down_is_not_used() {
         let mut all = machine();
         all.iter_mut().filter(|h| h.name == "eth0").for_each(|h| h.up = false);
         let none = Patterns::default();
@@ -217,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn the_best_address_is_of_a_real_network_that_the_filter_allows() {
+    fn best_address_is_on_a_physical_network_allowed_by_the_filter() {
         let none = Patterns::default();
         let best = |all: &[HostAddress], filter| best(all, ANY, filter, |_| Shown::Nothing);
         assert_eq!(best(&machine(), &none), "10.0.0.7".parse().ok());

@@ -1,4 +1,5 @@
-//! What strangers may cost: how many handshakes at once, and how fast passwords may be tried.
+//! Limits on unauthenticated connections: the number of concurrent handshakes and the rate of
+//! password guesses.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -10,12 +11,13 @@ use tokio::time::Instant;
 
 use super::config::NetLimits;
 
-/// How many sources with failures are remembered.
+/// Maximum number of sources whose failures are tracked.
 const FAILURES_MAX: usize = 1_024;
-/// A source that has not failed for so long is forgotten.
+/// A source's failures expire after this long without a new one.
 const FAILURES_FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
 
-/// Who may be behind an address: whoever has one IPv6 address has its /64.
+/// The unit of rate limiting: an IPv4 address, or an IPv6 /64, because one party usually controls
+/// the whole /64.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Source(IpAddr);
 
@@ -40,21 +42,21 @@ struct Failures {
 #[derive(Default)]
 struct State {
     open: usize,
-    /// Never longer than `open`.
+    /// Handshakes in progress per address. Has at most `open` entries.
     by_address: HashMap<IpAddr, usize>,
-    /// Never longer than `open`.
+    /// Handshakes in progress per source. Has at most `open` entries.
     by_source: HashMap<Source, usize>,
-    /// Never longer than [`FAILURES_MAX`].
+    /// Recent failures per source. Has at most [`FAILURES_MAX`] entries.
     failures: HashMap<Source, Failures>,
 }
 
-/// Lets incoming connections into their handshake, or not.
+/// Limits concurrent incoming handshakes and computes the delay after a failed one.
 pub(crate) struct Gate {
     limits: NetLimits,
     state: Mutex<State>,
 }
 
-/// The right to be in a handshake; given back when dropped.
+/// A slot for one handshake, released on drop.
 pub(crate) struct Ticket {
     gate: Arc<Gate>,
     address: IpAddr,
@@ -69,8 +71,8 @@ impl Gate {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lets a connection in; `None` when too many are in their handshake, of all, of its
-    /// address or of its network.
+    /// Acquires a handshake slot. Returns `None` if the total, per-address or per-network limit is
+    /// reached.
     pub(crate) fn enter(self: &Arc<Self>, from: IpAddr) -> Option<Ticket> {
         let (address, source) = (from.to_canonical(), Source::from(from));
         let limits = &self.limits;
@@ -89,10 +91,12 @@ impl Gate {
         Some(Ticket { gate: self.clone(), address })
     }
 
-    /// Notes a failure and says how long the refusal is to be held back, ticket in hand: so one
-    /// source tries at most `half_open_per_source_max` passwords in `penalty_max`, and an IPv6 /64
-    /// `half_open_per_network_max`. Those who know
-    /// the password are never held back, also beside one who does not at the same address.
+    /// Records a failed authentication and returns how long to delay the rejection.
+    ///
+    /// The caller keeps its slot during the delay. Within `penalty_max`, one address can therefore
+    /// try at most `half_open_per_source_max` passwords, and one IPv6 /64 at most
+    /// `half_open_per_network_max`. A peer with the correct password is never delayed, even if it
+    /// shares an address with an attacker.
     pub(crate) fn failed(&self, from: IpAddr, now: Instant) -> Duration {
         let source = Source::from(from);
         let mut state = self.state();
@@ -107,7 +111,7 @@ impl Gate {
         self.limits.penalty_first.saturating_mul(doubled).min(self.limits.penalty_max)
     }
 
-    /// How many connections are in their handshake.
+    /// Returns the number of handshakes in progress.
     pub(crate) fn half_open(&self) -> usize {
         self.state().open
     }
@@ -165,7 +169,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn half_open_connections_are_bounded_in_all_and_per_source() {
+    async fn handshakes_are_limited_in_total_and_per_address() {
         let limits =
             NetLimits { half_open_max: 5, half_open_per_source_max: 2, ..Default::default() };
         let gate = Gate::new(limits);
@@ -182,7 +186,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn idle_strangers_of_one_ipv6_network_do_not_keep_its_members_out() {
+    async fn idle_connections_do_not_lock_out_their_ipv6_network() {
         let gate = Gate::new(NetLimits::default());
         let at = |network: u16, host: u16| IpAddr::from([0x2001, 0xdb8, 0, network, 0, 0, 0, host]);
         let all_of = |ip: IpAddr| std::iter::from_fn(|| gate.enter(ip)).collect::<Vec<_>>();
@@ -190,8 +194,8 @@ mod tests {
         idle.extend(all_of(at(0, 2)));
         assert_eq!(idle.len(), 128);
         let member = gate.enter(at(0, 3));
-        assert!(member.is_some(), "a host of the same network is let in");
-        // Whoever has the whole network leaves room for others all the same.
+        assert!(member.is_some(), "another host in the same network is admitted");
+        // An attacker with the whole /64 still leaves slots for other networks.
         let strangers: Vec<_> = (4..1_000).filter_map(|host| gate.enter(at(0, host))).collect();
         assert_eq!(idle.len() + strangers.len() + 1, 192);
         assert!(gate.enter(at(1, 1)).is_some());
@@ -199,19 +203,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn refusals_of_one_source_come_ever_later_up_to_a_bound() {
+    async fn penalty_doubles_up_to_the_maximum() {
         let gate = Gate::new(NetLimits::default());
         let now = Instant::now();
         let held: Vec<u128> = (0..70).map(|_| gate.failed(ip(1), now).as_millis()).collect();
         assert_eq!(held[..5], [100, 200, 400, 800, 1_000]);
         assert_eq!(held[69], 1_000);
-        assert_eq!(gate.failed(ip(2), now).as_millis(), 100, "another source starts anew");
+        assert_eq!(
+            gate.failed(ip(2), now).as_millis(),
+            100,
+            "another source starts at the initial penalty"
+        );
         let later = now + FAILURES_FORGOTTEN_AFTER;
-        assert_eq!(gate.failed(ip(1), later).as_millis(), 100, "forgotten in time");
+        assert_eq!(gate.failed(ip(1), later).as_millis(), 100, "failures expire");
     }
 
     #[tokio::test]
-    async fn the_table_of_failures_is_bounded_and_forgets_the_oldest() {
+    async fn failure_table_is_bounded_and_evicts_the_oldest() {
         let gate = Gate::new(NetLimits::default());
         let now = Instant::now();
         for n in 0..5_000 {
@@ -224,7 +232,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn addresses_of_one_ipv6_network_are_one_source() {
+    async fn ipv6_network_counts_as_one_source() {
         let gate = Gate::new(NetLimits::default());
         let now = Instant::now();
         gate.failed("2001:db8::1".parse().unwrap(), now);

@@ -1,4 +1,4 @@
-//! One link: a task that reads and a task that writes.
+//! Runs one link: a read loop and a write task.
 
 use std::io;
 use std::sync::Arc;
@@ -18,31 +18,31 @@ use super::links::{Abort, LinkEnds, Queue};
 use super::shared::Shared;
 use super::traffic::{Batch, PeerTraffic};
 
-/// Queued packets are written together until so many bytes have come together.
+/// Queued packets are coalesced into one write until it reaches this size.
 const BATCH_BYTES: usize = 256 * 1024;
-/// What a link keeps of its write buffer while more is to be written: what a batch and a long packet
-/// behind it need.
+/// Write buffer capacity retained while more packets are queued: enough for a batch followed by a
+/// large packet.
 const WRITE_BUSY_BYTES: usize = 4 * BATCH_BYTES;
-/// What it keeps while nothing is to be written.
+/// Write buffer capacity retained while the link is idle.
 const WRITE_KEEP_BYTES: usize = 16 * 1024;
-/// Bounds of one read from the socket: small for a quiet link, larger while much comes.
+/// Bounds of the read size, which adapts to the link's traffic.
 const READ_BYTES_MIN: usize = 4 * 1024;
 const READ_BYTES_MAX: usize = 256 * 1024;
 
-/// Why a link has ended.
+/// The reason that a link ended.
 #[derive(Debug, Error)]
 enum End {
-    #[error("closed here")]
+    #[error("closed locally")]
     ClosedHere,
     #[error("closed by the peer")]
     ClosedByPeer,
-    #[error("the transport has stopped")]
+    #[error("transport stopped")]
     Stopped,
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(transparent)]
     Frame(#[from] FrameError),
-    #[error("the peer does not read")]
+    #[error("the peer is not reading fast enough")]
     Slow { queued_bytes: usize },
 }
 
@@ -55,7 +55,7 @@ impl From<Abort> for End {
     }
 }
 
-/// Runs a link from its `LinkUp` to its end.
+/// Runs a link from its `LinkUp` event until it ends.
 pub(crate) async fn run(shared: Arc<Shared>, stream: TcpStream, session: Session, ends: LinkEnds) {
     let LinkEnds { link, peer, queue, traffic, mut abort } = ends;
     let (mut from, to) = stream.into_split();
@@ -72,11 +72,11 @@ pub(crate) async fn run(shared: Arc<Shared>, stream: TcpStream, session: Session
         },
         end = read(&mut from, reader, (link, &traffic), &shared.events) => end,
     };
-    tracing::debug!(link = link.0, ?peer, %end, "link ended");
+    tracing::debug!(link = link.0, %peer, reason = %end, "peer connection closed");
     match end {
         End::ClosedHere => {
-            // What was sent goes out first. What still comes in is read and dropped: closing a
-            // socket with unread bytes would reset it, and the peer would lose our last packets.
+            // Flush the queued packets, then read and discard incoming data. Closing a socket with
+            // unread data sends a TCP reset, which could make the peer lose our last packets.
             let flushed = async {
                 if !writing.is_finished() {
                     let _ = (&mut writing).await;
@@ -102,8 +102,8 @@ pub(crate) async fn run(shared: Arc<Shared>, stream: TcpStream, session: Session
     shared.links.down(link).await;
 }
 
-/// Reads until something ends it. One packet at a time is handed on: while the runtime is behind,
-/// nothing more is read, and the peer's writes wait.
+/// Reads packets until the link ends. While the event channel is full nothing more is read, which
+/// applies backpressure to the peer.
 async fn read(
     from: &mut OwnedReadHalf,
     mut frames: FrameReader,
@@ -135,7 +135,7 @@ async fn read(
     }
 }
 
-/// Writes until the queue is closed and empty.
+/// Writes packets until the queue is closed and empty.
 async fn write(
     mut to: OwnedWriteHalf,
     mut frames: FrameWriter,

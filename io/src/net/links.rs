@@ -1,8 +1,8 @@
-//! The table of links and dials, and the promise that events and calls agree about them.
+//! The table of open links and pending dials, and the write queue of each link.
 //!
-//! Whatever changes the table puts its event into the channel under the same lock. So a link that
-//! was closed gets no `LinkDown`, a dial that is under way gets exactly one answer, and a dial
-//! that was answered may be made again at once.
+//! Every change to the table sends its event while holding the table's lock. As a result, a locally
+//! closed link gets no `LinkDown`, each pending dial gets exactly one result, and a dial can be
+//! repeated as soon as its result is received.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -20,17 +20,17 @@ use super::config::NetLimits;
 use super::events::NetEvent;
 use super::traffic::{AllTraffic, PeerTraffic, one};
 
-/// What a queued packet costs beyond its bytes: so that empty packets are bounded too.
+/// Overhead charged per queued packet, so that empty packets also count against the limit.
 const PACKET_COST_BYTES: usize = 64;
 
-/// However fast the peer reads: beyond so many times what may wait its link ends.
+/// A link is closed when its queue exceeds this multiple of the limit, even if the peer is reading.
 const QUEUE_TIMES_MAX: usize = 8;
 
-/// After so many bytes of what is not bulky something bulky has its turn: copies and entries that are caught up with
-/// go on for as long as they take.
+/// After this many bytes of priority packets, one bulk packet is sent. Snapshot transfers and log
+/// catch-up can run for a long time and would otherwise starve the bulk queue.
 const TURN_BYTES: usize = 1024 * 1024;
 
-/// The table.
+/// The table of open links and pending dials.
 pub(crate) struct Links {
     events: mpsc::Sender<NetEvent>,
     links_max: usize,
@@ -46,18 +46,18 @@ struct State {
     last: u64,
     open: HashMap<LinkId, Entry>,
     dialing: BTreeSet<SocketAddr>,
-    /// Links whose `LinkDown` may still be in the channel; as many as the channel holds.
+    /// Links whose `LinkDown` may still be in the event channel. Bounded by the channel's capacity.
     downs: VecDeque<LinkId>,
     stopped: bool,
 }
 
 struct Entry {
     traffic: Arc<PeerTraffic>,
-    /// `None`: told to end, and its `LinkDown` is still to come.
+    /// `None` if the link is shutting down and its `LinkDown` has not been sent yet.
     handle: Option<Handle>,
 }
 
-/// The table's end of a link. Dropped, it makes the link deliver what is queued, and end.
+/// The table's handle to a link. Dropping it makes the link flush its queue and close.
 struct Handle {
     prompt: mpsc::UnboundedSender<Bytes>,
     bulky: mpsc::UnboundedSender<Bytes>,
@@ -65,11 +65,12 @@ struct Handle {
     abort: oneshot::Sender<Abort>,
 }
 
-/// What waits to be written on a link.
+/// The size and progress of a link's write queue.
 struct Waits {
     bytes: AtomicUsize,
     since: Instant,
-    /// When the peer took something last, or began to be owed something: so many ms after `since`.
+    /// When the peer last accepted data or the queue became non-empty, in milliseconds after
+    /// `since`.
     moved: AtomicU64,
 }
 
@@ -78,7 +79,7 @@ impl Waits {
         Self { bytes: AtomicUsize::new(0), since: Instant::now(), moved: AtomicU64::new(0) }
     }
 
-    /// So much more waits. How much does now.
+    /// Adds `bytes` to the queue size and returns the new size.
     fn add(&self, bytes: usize) -> usize {
         let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
         if before == 0 {
@@ -92,52 +93,53 @@ impl Waits {
         self.moved.store(ms, Ordering::Relaxed);
     }
 
-    /// For how long nothing of it has gone.
+    /// Returns how long the queue has made no progress.
     fn still_for(&self) -> Duration {
         let moved = Duration::from_millis(self.moved.load(Ordering::Relaxed));
         self.since.elapsed().saturating_sub(moved)
     }
 }
 
-/// Why the table ends a link at once, without delivering what is queued.
+/// The reason for closing a link immediately, without flushing its queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Abort {
-    /// More would wait than is allowed.
+    /// The write queue exceeded its limit.
     Slow {
-        /// How much.
+        /// The size of the queue in bytes.
         queued_bytes: usize,
     },
-    /// A packet was to be sent that is longer than allowed.
+    /// An outgoing packet exceeded the size limit.
     TooLong {
-        /// Its length.
+        /// The packet's length.
         bytes: usize,
     },
 }
 
-/// The link's own end.
+/// The state that a link's task takes ownership of.
 pub(crate) struct LinkEnds {
     pub(crate) link: LinkId,
     pub(crate) peer: NodeId,
     pub(crate) queue: Queue,
     pub(crate) traffic: Arc<PeerTraffic>,
-    /// Yields an [`Abort`], or an error when the link was closed.
+    /// Yields an [`Abort`], or an error if the link was closed normally.
     pub(crate) abort: oneshot::Receiver<Abort>,
 }
 
-/// What is to be written on a link. Bounded by its bytes, not by its channels. What is bulky waits for all else.
+/// The receiving end of a link's write queue. It is bounded by total bytes rather than by channel
+/// capacity. Bulk packets have lower priority than all others.
 pub(crate) struct Queue {
     prompt: mpsc::UnboundedReceiver<Bytes>,
     bulky: mpsc::UnboundedReceiver<Bytes>,
     waits: Arc<Waits>,
-    /// Bytes that went before what is bulky since that had its turn last.
+    /// Bytes of priority packets dequeued since the bulk queue's last turn.
     turn: usize,
     traffic: Arc<PeerTraffic>,
-    /// Taken out, and not known to be written.
+    /// Packets that were dequeued but are not yet confirmed as written.
     taken: Tally,
 }
 
 impl Queue {
-    /// Waits for the next packet; `None` when the link was closed and nothing is left.
+    /// Waits for the next packet. Returns `None` once the link is closed and the queue is empty.
     pub(crate) async fn next(&mut self) -> Option<Bytes> {
         if let Some(packet) = self.next_now() {
             return Some(packet);
@@ -151,7 +153,7 @@ impl Queue {
         self.take(packet)
     }
 
-    /// The next packet if there is one.
+    /// Returns the next packet without waiting.
     pub(crate) fn next_now(&mut self) -> Option<Bytes> {
         if self.turn >= TURN_BYTES {
             self.turn = 0;
@@ -175,12 +177,12 @@ impl Queue {
         Some(packet)
     }
 
-    /// The peer has taken something.
+    /// Records that the socket accepted some data.
     pub(crate) fn moves(&self) {
         self.waits.moves();
     }
 
-    /// Makes room: all that was taken out has been written, so many packets of so many bytes.
+    /// Records that all dequeued packets were written, and subtracts them from the queue size.
     pub(crate) fn written(&mut self, packets: usize, bytes: usize) {
         self.taken = Tally::default();
         self.waits.bytes.fetch_sub(bytes + packets * PACKET_COST_BYTES, Ordering::Relaxed);
@@ -189,7 +191,8 @@ impl Queue {
 
 impl Drop for Queue {
     fn drop(&mut self) {
-        // From here on whoever sends is told that nobody takes it.
+        // Close the channels first, so that later sends fail and are counted as dropped by the
+        // sender.
         let mut lost = self.taken;
         for packets in [&mut self.prompt, &mut self.bulky] {
             packets.close();
@@ -219,8 +222,9 @@ impl Links {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Enters a link and says `LinkUp`. `None`: there are too many, or the transport has stopped.
-    /// An answered dial is always let in: core has asked for it.
+    /// Registers a link and sends `LinkUp`. Returns `None` if the link limit is reached or the
+    /// transport has stopped. Outgoing links are exempt from the limit, because the core requested
+    /// them.
     pub(crate) async fn up(
         &self,
         peer: NodeId,
@@ -252,9 +256,9 @@ impl Links {
         Some(LinkEnds { link, peer, queue, traffic, abort: aborted })
     }
 
-    /// Takes a link out and says `LinkDown`, unless it was closed in the meantime.
+    /// Removes a link and sends `LinkDown`, unless it was closed locally in the meantime.
     pub(crate) async fn down(&self, link: LinkId) {
-        // Nothing more is accepted for it while the event waits for its place.
+        // Stop accepting packets while waiting for capacity in the event channel.
         if let Some(entry) = self.state().open.get_mut(&link) {
             entry.handle = None;
         }
@@ -269,8 +273,8 @@ impl Links {
         }
     }
 
-    /// Queues a packet. If more than the bound waits, and the peer has taken nothing for a while, the link ends
-    /// instead, and nothing more is queued.
+    /// Queues a packet. Aborts the link instead if the packet is oversized, or if the queue is over
+    /// its limit and the peer has stalled, or if the queue is far over its limit.
     pub(crate) fn send(&self, link: LinkId, bytes: Bytes) {
         let mut state = self.state();
         let Some(entry) = state.open.get_mut(&link) else { return };
@@ -292,7 +296,7 @@ impl Links {
             (unread || far_too_much).then_some(Abort::Slow { queued_bytes })
         };
         match abort {
-            // A link that has ended by itself takes nothing; its `LinkDown` is on the way.
+            // The send fails if the link has already ended. Its `LinkDown` then follows.
             None => {
                 let waits = PacketKind::of(&bytes).may_wait();
                 let queue = if waits { &handle.bulky } else { &handle.prompt };
@@ -309,22 +313,22 @@ impl Links {
         }
     }
 
-    /// Closes a link, after what was sent on it has gone out. No `LinkDown` follows.
+    /// Closes a link after its queued packets are written. No `LinkDown` follows.
     pub(crate) fn close(&self, link: LinkId) {
         let mut state = self.state();
         drop(state.open.remove(&link));
         state.downs.retain(|down| *down != link);
     }
 
-    /// Closes all links, for good.
+    /// Closes all links and rejects new ones.
     pub(crate) fn stop(&self) {
         let mut state = self.state();
         state.stopped = true;
         state.open.clear();
     }
 
-    /// Whether an event that comes out of the channel still holds: not one of a link that has
-    /// been closed while the event was in there.
+    /// Whether an event is still valid. It is stale if its link was closed locally while the event
+    /// was in the channel.
     pub(crate) fn admits(&self, event: &NetEvent) -> bool {
         let mut state = self.state();
         match event {
@@ -339,7 +343,7 @@ impl Links {
         }
     }
 
-    /// Notes a dial. `Merged`: one to this address is under way, and its answer will do.
+    /// Registers a dial to `addr`, unless one is already in flight.
     pub(crate) fn begin_dial(&self, addr: SocketAddr) -> Dial {
         let mut state = self.state();
         if state.stopped || state.dialing.contains(&addr) {
@@ -350,33 +354,33 @@ impl Links {
         if full { Dial::TooMany } else { Dial::Begun }
     }
 
-    /// Answers a dial that came to nothing.
+    /// Completes a dial with a `DialFailed` event.
     pub(crate) async fn dial_failed(&self, addr: SocketAddr, error: DialError) {
         let Ok(permit) = self.events.reserve().await else { return };
         let mut state = self.state();
         let was_under_way = state.dialing.remove(&addr);
-        debug_assert!(was_under_way, "each dial is answered once");
+        debug_assert!(was_under_way, "each dial completes exactly once");
         permit.send(NetEvent::DialFailed { addr, error });
     }
 
-    /// What has gone over links so far, by the node at the other end.
+    /// Returns the traffic counters of each peer.
     pub(crate) fn traffic(&self) -> Vec<(NodeId, Traffic)> {
         self.traffic.told()
     }
 
-    /// How many links are open.
+    /// Returns the number of open links.
     pub(crate) fn open(&self) -> usize {
         self.state().open.len()
     }
 }
 
-/// What became of the wish to dial.
+/// The result of registering a dial.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Dial {
-    /// To be carried out.
+    /// The caller must perform the dial.
     Begun,
-    /// Under way already.
+    /// A dial to this address is already in flight, or the transport has stopped.
     Merged,
-    /// To be answered with a failure: too many are under way.
+    /// Too many dials are in flight. The caller must report a failure.
     TooMany,
 }

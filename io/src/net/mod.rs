@@ -1,12 +1,11 @@
-//! The network of a node: links between nodes, and multicast announcements.
+//! Networking between nodes: authenticated, encrypted TCP links and multicast announcements.
 //!
-//! * [`handshake`]: both ends prove that they know group, password and encryption settings; every
-//!   byte after it is encrypted.
-//! * [`frame`]: packets on a link.
-//! * [`Transport`]: sockets, dials and links, as the runtime sees them.
+//! [`Transport`] is the runtime's entry point. A link starts with a [`handshake`], in which both
+//! sides prove that they know the cluster's credentials, and then carries encrypted packets
+//! ([`frame`]).
 //!
-//! No length that comes from outside is trusted before its bound is checked, and everything that
-//! a stranger can make the node hold is bounded: see [`NetLimits`].
+//! Every length received from the network is checked against a limit before it is used, and the
+//! resources that an unauthenticated peer can consume are bounded. See [`NetLimits`].
 
 mod advertised;
 mod bind;

@@ -1,4 +1,4 @@
-//! What all tasks of a transport share.
+//! State shared by all tasks of a transport.
 
 use std::collections::HashMap;
 use std::mem::Discriminant;
@@ -19,12 +19,12 @@ use super::events::{NetCounters, NetEvent, Trouble};
 use super::limits::Gate;
 use super::links::Links;
 
-/// A trouble of one kind with one address is said again after so long.
+/// Minimum interval between notices of the same kind about the same address.
 const TROUBLE_AGAIN: Duration = Duration::from_secs(60);
-/// For how many addresses that is remembered.
+/// Maximum number of (kind, address) pairs tracked for rate limiting.
 const TROUBLES_MAX: usize = 256;
 
-/// What all tasks share.
+/// State shared by all tasks of a transport.
 pub(crate) struct Shared {
     pub(crate) me: NodeId,
     pub(crate) credentials: Credentials,
@@ -66,7 +66,7 @@ impl Shared {
         }
     }
 
-    /// Ends when the transport stops.
+    /// Waits until the transport stops.
     pub(crate) async fn stopped(&self) {
         let _ = self.stop.clone().wait_for(|stop| *stop).await;
     }
@@ -79,12 +79,12 @@ impl Shared {
         *self.counters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Says it, unless the runtime is so far behind that nothing more fits: nobody waits for it.
+    /// Reports a notice without blocking. It is dropped if the event channel is full.
     pub(crate) fn trouble(&self, trouble: Trouble) {
         let _ = self.events.try_send(NetEvent::Trouble(trouble));
     }
 
-    /// Says it once a minute for each kind and address.
+    /// Reports a notice at most once per minute for each kind and address.
     pub(crate) fn trouble_with(&self, ip: IpAddr, trouble: Trouble) {
         let key = (std::mem::discriminant(&trouble), ip.to_canonical());
         let now = Instant::now();
@@ -104,7 +104,7 @@ impl Shared {
     }
 }
 
-/// Starts tasks, and knows when all of them have ended.
+/// Spawns tasks and tracks when all of them have finished.
 pub(crate) struct Tasks {
     runtime: Handle,
     /// Each task holds a clone.
@@ -112,13 +112,13 @@ pub(crate) struct Tasks {
 }
 
 impl Tasks {
-    /// The receiver yields `None` once no task runs and none can be started.
+    /// The returned receiver yields `None` once the tracker is closed and all tasks have finished.
     pub(crate) fn new(runtime: Handle) -> (Self, mpsc::Receiver<()>) {
         let (alive, ended) = mpsc::channel(1);
         (Self { runtime, alive: Mutex::new(Some(alive)) }, ended)
     }
 
-    /// Starts a task, unless the transport stops.
+    /// Spawns a task, unless the transport is stopping.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let alive = self.alive.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let Some(alive) = alive else { return };
@@ -128,7 +128,7 @@ impl Tasks {
         });
     }
 
-    /// From here on no task is started.
+    /// Prevents further tasks from being spawned.
     pub(crate) fn close(&self) {
         self.alive.lock().unwrap_or_else(PoisonError::into_inner).take();
     }

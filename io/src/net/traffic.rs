@@ -1,5 +1,4 @@
-//! What has gone over the links, by the node at the other end: counted where packets are handed over,
-//! written and read, and kept while links come and go.
+//! Per-peer traffic counters. They persist across reconnects.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +8,7 @@ use quorate_core::NodeId;
 use quorate_core::measures::{Tally, Traffic};
 use quorate_core::wire::PacketKind;
 
-/// Of how many nodes it is kept. Beyond, those without a link are forgotten.
+/// Maximum number of peers tracked. Beyond it, a peer without an open link is evicted.
 const PEERS_MAX: usize = 256;
 
 /// Counters of all peers.
@@ -17,8 +16,8 @@ const PEERS_MAX: usize = 256;
 pub(crate) struct AllTraffic(Mutex<BTreeMap<NodeId, Arc<PeerTraffic>>>);
 
 impl AllTraffic {
-    /// The counters of a node to which there is a link now; of one beyond the bound, some that nobody
-    /// will be shown.
+    /// Records a new link and returns the peer's counters. If the table is full and nothing can be
+    /// evicted, returns detached counters that are never reported.
     pub(crate) fn opened(&self, peer: NodeId) -> Arc<PeerTraffic> {
         let mut peers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if peers.len() >= PEERS_MAX && !peers.contains_key(&peer) {
@@ -34,14 +33,15 @@ impl AllTraffic {
         traffic
     }
 
-    /// What was counted so far.
+    /// Returns the current values of all counters.
     pub(crate) fn told(&self) -> Vec<(NodeId, Traffic)> {
         let peers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         peers.iter().map(|(peer, traffic)| (*peer, traffic.told())).collect()
     }
 }
 
-/// Counters of one peer. Each is right by itself; read together they may be a packet apart.
+/// The counters of one peer. Each is atomic, but a snapshot of all of them may be inconsistent by a
+/// packet.
 #[derive(Debug, Default)]
 pub(crate) struct PeerTraffic {
     handed_over: Count,
@@ -52,17 +52,17 @@ pub(crate) struct PeerTraffic {
 }
 
 impl PeerTraffic {
-    /// A packet is to be sent.
+    /// Records that a packet was submitted for sending.
     pub(crate) fn handed_over(&self, bytes: usize) {
         self.handed_over.add(one(bytes));
     }
 
-    /// Packets that were to be sent never will be.
+    /// Records that submitted packets were discarded.
     pub(crate) fn dropped(&self, packets: Tally) {
         self.dropped.add(packets);
     }
 
-    /// Packets were written to the socket.
+    /// Records that packets were written to the socket.
     pub(crate) fn sent(&self, batch: &Batch) {
         for (count, packets) in self.sent.iter().zip(&batch.0) {
             if packets.messages > 0 {
@@ -71,13 +71,14 @@ impl PeerTraffic {
         }
     }
 
-    /// A packet was read from the socket.
+    /// Records that a packet was read from the socket.
     pub(crate) fn received(&self, packet: &[u8]) {
         self.received[PacketKind::of(packet) as usize].add(one(packet.len()));
     }
 
     fn told(&self) -> Traffic {
-        // First what became of packets, then how many there were: never fewer.
+        // Read the sent and dropped counts before the submitted count, so that they never exceed
+        // it.
         let sent = self.sent.each_ref().map(Count::get);
         let dropped = self.dropped.get();
         let gone = sent.iter().copied().sum::<Tally>() + dropped;
@@ -95,7 +96,7 @@ impl PeerTraffic {
     }
 }
 
-/// Packets that are written together.
+/// Counts by kind of the packets in one socket write.
 #[derive(Debug, Default)]
 pub(crate) struct Batch([Tally; PacketKind::COUNT]);
 
@@ -124,7 +125,7 @@ impl Count {
     }
 }
 
-/// One packet of that length.
+/// The tally of one packet of `bytes` bytes.
 pub(crate) fn one(bytes: usize) -> Tally {
     Tally { messages: 1, bytes: bytes as u64 }
 }
@@ -134,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_neither_written_nor_lost_waits() {
+    fn queued_is_submitted_minus_sent_and_dropped() {
         let all = AllTraffic::default();
         let peer = all.opened(NodeId(1));
         (0..5).for_each(|_| peer.handed_over(10));
@@ -155,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn counters_outlive_their_link_and_are_forgotten_only_where_there_is_none() {
+    fn counters_outlive_links_and_only_unlinked_peers_are_evicted() {
         let all = AllTraffic::default();
         let kept = all.opened(NodeId(0));
         kept.handed_over(1);
@@ -167,7 +168,7 @@ mod tests {
         (2..1_000).for_each(|id| drop(all.opened(NodeId(id))));
         let told = all.told();
         assert_eq!(told.len(), PEERS_MAX);
-        assert_eq!(told[0].1.queued, one(1), "it has a link");
+        assert_eq!(told[0].1.queued, one(1), "a peer with a link is not evicted");
         let open: Vec<_> = (2_000..2_400).map(|id| all.opened(NodeId(id))).collect();
         assert_eq!((all.told().len(), open.len()), (PEERS_MAX, 400));
     }

@@ -1,4 +1,4 @@
-//! The transport: what the runtime calls.
+//! The transport's public interface, and the tasks that accept and dial connections.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -25,14 +25,15 @@ use super::links::Dial;
 use super::multicast::Multicast;
 use super::shared::{Shared, Tasks};
 
-/// How long to wait before connections are accepted again after the system refused to.
+/// Delay before retrying after `accept` fails.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// All sockets of a node. Its calls do not wait; what comes of them arrives as [`NetEvent`]s.
+/// Owns all peer sockets of a node. Its methods do not block; their results arrive as
+/// [`NetEvent`]s.
 ///
-/// Every event of a link comes after its `LinkUp`, and the last is its `LinkDown`, unless it was
-/// closed. An event may have been in the channel when its link was closed: ask
-/// [`Transport::admits`] before handing it to core.
+/// A link's first event is `LinkUp`. Its last is `LinkDown`, unless the link was closed locally.
+/// Events may still be in the channel when a link is closed, so check each one with
+/// [`Transport::admits`] before passing it to the core.
 pub struct Transport {
     shared: Arc<Shared>,
     multicast: Option<Arc<Multicast>>,
@@ -42,15 +43,16 @@ pub struct Transport {
 }
 
 impl Transport {
-    /// Binds, listens and joins the multicast group. At most as many events as `events` holds
-    /// wait for the runtime; when it is behind, links are read no further and datagrams are
-    /// dropped. A packet may have 8 MiB, so let it hold some hundred events, not more.
+    /// Binds the listener and joins the multicast group.
+    ///
+    /// When `events` is full, links stop reading and datagrams are dropped. A packet can be as
+    /// large as 8 MiB, so the channel should hold no more than a few hundred events.
     ///
     /// # Errors
-    /// [`StartError`]: nothing runs.
+    /// [`StartError`]. No task has been started.
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// If called outside a Tokio runtime.
     pub fn start(
         config: NetConfig,
         node: NodeId,
@@ -75,27 +77,28 @@ impl Transport {
         Ok(Self { shared, multicast, local, stop, ended })
     }
 
-    /// Where it listens. The IP may be unspecified.
+    /// Returns the listening address. Its IP may be unspecified.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.local
     }
 
-    /// What others are to dial: the public address, or else the bound one, or else the best
-    /// address of this host; that one may change, which [`NetEvent::Moved`] says.
+    /// Returns the address that peers should dial: the configured public address, or else a
+    /// specific bind address, or else the best address of this host. The last can change, which
+    /// [`NetEvent::Moved`] reports.
     #[must_use]
     pub fn advertised_addr(&self) -> SocketAddr {
         self.shared.advertised.address()
     }
 
-    /// Whether an operator has chosen what others are to dial.
+    /// Whether the operator configured the advertised address.
     #[must_use]
     pub fn is_advertised_by_choice(&self) -> bool {
         self.shared.advertised.is_chosen()
     }
 
-    /// Opens a link: one `LinkUp` or `DialFailed` with this address follows. A dial to an address
-    /// that is being dialled already is answered together with the first.
+    /// Opens a link. Exactly one `LinkUp` or `DialFailed` for this address follows. Concurrent
+    /// dials to the same address are merged and share that event.
     pub fn dial(&self, addr: SocketAddr) {
         let shared = self.shared.clone();
         match self.shared.links.begin_dial(addr) {
@@ -107,53 +110,52 @@ impl Transport {
         }
     }
 
-    /// Sends a packet. Packets of a link arrive in their order, or the link goes down; a link
-    /// whose peer does not read, so that more waits than is allowed, goes down. For a link that
-    /// is down or unknown nothing happens.
+    /// Queues a packet. Packets of the same priority arrive in order unless the link goes down. A
+    /// link whose write queue overflows is closed. Does nothing if the link is down or unknown.
     pub fn send(&self, link: LinkId, packet: Bytes) {
         self.shared.links.send(link, packet);
     }
 
-    /// Closes a link, after what was sent on it has gone out. No `LinkDown` follows.
+    /// Closes a link after its queued packets are written. No `LinkDown` follows.
     pub fn close(&self, link: LinkId) {
         self.shared.links.close(link);
     }
 
-    /// Sends a datagram to the multicast group on every chosen interface. What cannot be sent at
-    /// once is dropped, as the network may do with any datagram.
+    /// Sends a datagram to the multicast group on every selected interface. It is dropped if it
+    /// cannot be sent immediately.
     pub fn multicast(&self, datagram: &Bytes) {
         if let Some(multicast) = &self.multicast {
             multicast.send(datagram);
         }
     }
 
-    /// Whether an event that was received still holds. Call it once for each event, and drop
-    /// those for which it is false: their links were closed while they were in the channel.
+    /// Whether a received event is still valid. Call this exactly once per event, and discard the
+    /// event if the result is false: its link was closed while it was in the channel.
     #[must_use]
     pub fn admits(&self, event: &NetEvent) -> bool {
         self.shared.links.admits(event)
     }
 
-    /// What was refused and dropped so far.
+    /// Returns the counters since startup.
     #[must_use]
     pub fn counters(&self) -> NetCounters {
         self.shared.counters()
     }
 
-    /// What has gone over links so far, by the node at the other end: since the start, and while there
-    /// are few enough of them.
+    /// Returns the traffic counters of each peer since startup. The number of tracked peers is
+    /// limited.
     #[must_use]
     pub fn traffic(&self) -> Vec<(NodeId, Traffic)> {
         self.shared.links.traffic()
     }
 
-    /// How many links are open and how many connections are in their handshake.
+    /// Returns the number of open links and the number of incoming handshakes in progress.
     #[must_use]
     pub fn open(&self) -> (usize, usize) {
         (self.shared.links.open(), self.shared.gate.half_open())
     }
 
-    /// Stops: what was sent goes out, within the flush time-out; then all sockets are closed.
+    /// Flushes queued packets, waiting at most the flush timeout, and then closes all sockets.
     pub async fn shutdown(mut self) {
         self.signal_stop();
         let grace = self.shared.limits.flush_timeout + ACCEPT_PAUSE;
@@ -182,7 +184,7 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener) {
         };
         match accepted {
             Ok((stream, from)) => {
-                // Whoever comes by IPv4 to a socket for both is an IPv4 address written as IPv6.
+                // A dual-stack socket reports IPv4 peers as IPv4-mapped IPv6 addresses.
                 let from = SocketAddr::new(from.ip().to_canonical(), from.port());
                 match shared.gate.enter(from.ip()) {
                     Some(ticket) => {
@@ -203,14 +205,14 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener) {
     }
 }
 
-/// Handles one connection that was accepted, up to the end of its link.
+/// Runs an accepted connection from the handshake until its link ends.
 async fn answer(shared: Arc<Shared>, mut stream: TcpStream, from: SocketAddr, ticket: Ticket) {
     let outcome = tokio::select! {
         outcome = respond(&shared, &mut stream) => outcome,
         () = shared.stopped() => return,
     };
     match outcome {
-        // The end that dialled reports it to core.
+        // A connection to ourselves. The dialing side reports it to the core.
         Ok(established) if is_self(&shared, &established) => {}
         Ok(established) => {
             drop(ticket);
@@ -225,13 +227,13 @@ async fn answer(shared: Arc<Shared>, mut stream: TcpStream, from: SocketAddr, ti
     }
 }
 
-/// Lets a peer know that it is refused, in its time.
+/// Rejects a peer that failed authentication, after the rate-limiting delay.
 async fn refuse(shared: Arc<Shared>, mut stream: TcpStream, from: SocketAddr, ticket: Ticket) {
     shared.count(|c| c.peers_refused += 1);
     let held_back = shared.gate.failed(from.ip(), Instant::now());
     let told = async {
         let _ = shared.events.send(NetEvent::PeerRefused { from }).await;
-        // The place is kept, also when the peer has hung up: it cannot try the next password.
+        // Keep the handshake slot even if the peer disconnects, so that it cannot guess faster.
         sleep(held_back).await;
         let refusal = handshake::messages::refusal();
         let answered = stream.write_all(&refusal);
@@ -246,7 +248,8 @@ async fn refuse(shared: Arc<Shared>, mut stream: TcpStream, from: SocketAddr, ti
     drop(ticket);
 }
 
-/// Lets the last bytes arrive: a socket that is closed with unread bytes is reset.
+/// Shuts down writing and discards pending input, because closing a socket with unread data sends a
+/// TCP reset that could destroy our last bytes.
 async fn linger(stream: &mut TcpStream) {
     let _ = stream.shutdown().await;
     let mut rest = [0; 256];
@@ -263,7 +266,7 @@ fn late() -> Result<Established, HandshakeError> {
     Err(io::Error::from(io::ErrorKind::TimedOut).into())
 }
 
-/// Handles one dial, up to the end of its link.
+/// Runs an outgoing connection from the dial until its link ends.
 async fn dial(shared: Arc<Shared>, addr: SocketAddr) {
     if shared.outbound.is_beyond_loopback(addr.ip()) {
         shared.trouble_with(addr.ip(), Trouble::BeyondLoopback { peer: addr });
@@ -279,7 +282,8 @@ async fn dial(shared: Arc<Shared>, addr: SocketAddr) {
             return go_on(shared, stream, established, Some(addr), addr).await;
         }
         Err(HandshakeError::Refused) => {
-            // Each dial lets whoever is there try one password: held back like those who dial.
+            // Each dial lets the remote side test one password, so apply the same delay as for
+            // incoming connections.
             let held_back = shared.gate.failed(addr.ip(), Instant::now());
             tokio::select! {
                 () = sleep(held_back) => DialError::Refused,
@@ -299,7 +303,7 @@ async fn connect(
     addr: SocketAddr,
 ) -> Result<(TcpStream, Established), HandshakeError> {
     let mut random = [0; 8];
-    // Only to spread dials over the outbound ports: without randomness they begin at the first.
+    // Only spreads dials over the outbound ports. If the RNG fails, they start at the first one.
     let _ = getrandom::fill(&mut random);
     let start = usize::from_ne_bytes(random);
     let connected = timeout(shared.limits.connect_timeout, shared.outbound.connect(addr, start));
@@ -310,7 +314,7 @@ async fn connect(
     Ok((stream, established))
 }
 
-/// The handshake is done: the connection becomes a link.
+/// Registers an authenticated connection as a link and runs it.
 async fn go_on(
     shared: Arc<Shared>,
     stream: TcpStream,
@@ -325,7 +329,7 @@ async fn go_on(
     let shown = if dialed.is_some() { Shown::Used } else { Shown::Reached };
     let ends = stream.local_addr().ok().zip(stream.peer_addr().ok());
     if ends.is_some_and(|(here, there)| shared.advertised.linked(here.ip(), there.ip(), shown)) {
-        // Before the link is: what this node says of itself on it is right then.
+        // Send this before `LinkUp`, so that the node announces its new address on the link.
         let _ = shared.events.send(NetEvent::Moved).await;
     }
     let same_host = ends.is_some_and(|(here, there)| {
@@ -354,7 +358,7 @@ fn report(shared: &Shared, peer: SocketAddr, error: HandshakeError) {
         }
         HandshakeError::NotQuorate => Trouble::NotQuorate { peer },
         HandshakeError::Io(error) => {
-            tracing::debug!(%peer, %error, "no handshake");
+            tracing::debug!(%peer, %error, "peer handshake failed");
             return;
         }
         HandshakeError::Refused => return,

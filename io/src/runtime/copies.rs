@@ -1,4 +1,5 @@
-//! The threads that carry full copies: one for each copy that is given, and those that receive.
+//! Runs the file operations of snapshot transfers: one thread per outgoing snapshot, and a pool for
+//! incoming ones.
 
 mod taken;
 
@@ -24,12 +25,13 @@ use super::handle::{NoSnapshot, SnapshotBegun, UploadBegun};
 use super::snapshot::{Snapshot, hand_out};
 use crate::copies::{Files, Given, Outgoing, Spares, UploadFile};
 
-/// An answer on its way to the node.
+/// The result of a [`CopyCall`], tagged with its shard's log.
 pub(super) type CopyAnswered = (LogId, CopyAnswer);
 
 type Call = (LogId, CopyCall);
 
-/// How often what is given is looked after while nobody reads it, and a snapshot that grows is told of.
+/// Interval for maintaining an idle outgoing snapshot, and for reporting that a snapshot is still
+/// being created.
 const TEND: Duration = Duration::from_secs(1);
 
 struct Export {
@@ -38,40 +40,42 @@ struct Export {
     thread: JoinHandle<()>,
 }
 
-/// What is given to others.
+/// The data that an export sends.
 #[derive(Clone, Copy)]
 enum Source {
-    /// The live copy.
+    /// The shard's live copy.
     Live(Generation),
-    /// A file that was handed to this node.
+    /// A file that was uploaded to this node.
     Upload(u64),
 }
 
-/// All transfers of a node.
+/// All snapshot transfers of a node.
 pub(super) struct Copies {
     files: Files,
     answers: UnboundedSender<CopyAnswered>,
     receivers: Receivers,
     exports: BTreeMap<u64, Export>,
-    /// Numbers those snapshots that core knows nothing of, from the top.
+    /// The id of the next local snapshot (backup). It counts down from `u64::MAX` to stay clear of
+    /// the core's export ids.
     own: u64,
 }
 
 impl Copies {
-    /// For the data directory `dir`. Removes what an earlier process has left of its snapshots.
+    /// Starts the receive pool for the data directory `dir`, and removes snapshot files left by an
+    /// earlier process.
     ///
     /// # Errors
-    /// There is no thread for what is received.
+    /// A thread could not be spawned.
     pub(super) fn new(dir: &Path, answers: UnboundedSender<CopyAnswered>) -> std::io::Result<Self> {
         let files = Files::new(dir);
         if let Err(fault) = files.sweep() {
-            warn!(%fault, "what is left of earlier snapshots cannot be removed");
+            warn!(%fault, "cannot remove leftover snapshot files");
         }
         let receivers = Receivers::new(files.clone(), answers.clone())?;
         Ok(Self { files, answers, receivers, exports: BTreeMap::new(), own: u64::MAX })
     }
 
-    /// Has the files of a copy do something; the answer comes by the channel.
+    /// Dispatches a call from the core. The result arrives on the response channel.
     pub(super) fn call(&mut self, log: LogId, call: CopyCall) {
         match call {
             CopyCall::Export { export, live } => self.export(log, export, Source::Live(live)),
@@ -80,13 +84,13 @@ impl Copies {
             }
             CopyCall::Read { export, .. } => {
                 if let Some(held) = self.exports.get(&export) {
-                    // A thread that has failed has said so.
+                    // If the thread has exited, it has already reported its failure.
                     let _ = held.calls.send((log, call));
                 }
             }
             CopyCall::EndExport { export } => {
                 if let Some(held) = self.exports.remove(&export) {
-                    // It ends by itself, and nobody waits for it.
+                    // The thread exits on its own and is not joined.
                     held.stop.store(true, Ordering::Relaxed);
                 }
             }
@@ -104,7 +108,7 @@ impl Copies {
         }
     }
 
-    /// Gives a copy to somebody at this node.
+    /// Streams a snapshot of a live copy to a local caller, such as a backup request.
     pub(super) fn snapshot(
         &mut self,
         log: LogId,
@@ -127,20 +131,22 @@ impl Copies {
                 hand_out(given, &parts);
             }
         };
-        if let Err(error) = Builder::new().name(format!("copy {} is saved", log.0)).spawn(take) {
-            // The asker is told that the node has stopped, which is nearly so.
-            warn!(%error, "no thread for a snapshot");
+        if let Err(error) = Builder::new().name(format!("backup-{}", log.0)).spawn(take) {
+            // The reply channel was dropped, so the caller sees `Stopped`.
+            warn!(%error, "cannot spawn a snapshot thread");
         }
     }
 
-    /// Begins to take a file for a shard from somebody at this node.
+    /// Creates an empty file into which a local caller uploads a database for a shard.
     pub(super) fn upload(&self, log: LogId, answer: oneshot::Sender<UploadBegun>) {
         let mut number = [0; 8];
         let begun = match getrandom::fill(&mut number) {
             Ok(()) => UploadFile::begin(&self.files, log, u64::from_le_bytes(number)),
-            Err(error) => Err(Fault::Io(format!("the system gives no randomness: {error}"))),
+            Err(error) => Err(Fault::Io(format!(
+                "cannot read random bytes from the operating system: {error}"
+            ))),
         };
-        // Whoever asked may have gone: then it is removed again.
+        // If the caller is gone, dropping the file removes it.
         let _ = answer.send(begun.map_err(NoSnapshot::Failed));
     }
 
@@ -149,23 +155,24 @@ impl Copies {
         let stop = Arc::new(AtomicBool::new(false));
         let (files, answers, stopped) = (self.files.clone(), self.answers.clone(), stop.clone());
         let work = move || give(&files, (log, export, source), &queue, &answers, &stopped);
-        match Builder::new().name(format!("copy {} gives", log.0)).spawn(work) {
+        match Builder::new().name(format!("export-{}", log.0)).spawn(work) {
             Ok(thread) => {
                 self.exports.insert(export, Export { calls, stop, thread });
             }
             Err(error) => {
-                let fault = Fault::Io(format!("no thread for a snapshot: {error}"));
+                let fault = Fault::Io(format!("cannot spawn a snapshot thread: {error}"));
                 let _ = self.answers.send((log, CopyAnswer::ExportFailed { export, fault }));
             }
         }
     }
 
-    /// Puts nothing of the shard away, and nothing in its place, before these threads of its engine have ended.
+    /// Delays later file operations on the shard, such as archiving or replacing its copy, until
+    /// these engine threads have exited.
     pub(super) fn after(&mut self, log: LogId, threads: Threads) {
         self.receivers.after(log, threads);
     }
 
-    /// Ends all of them.
+    /// Stops all transfer threads and waits for them.
     pub(super) fn shutdown(&mut self) {
         let mut threads = self.receivers.end();
         for export in std::mem::take(&mut self.exports).into_values() {
@@ -175,7 +182,7 @@ impl Copies {
         }
         for thread in threads {
             if thread.join().is_err() {
-                warn!("the thread of a copy has panicked");
+                warn!("snapshot transfer thread panicked");
             }
         }
     }
@@ -187,7 +194,7 @@ impl Drop for Copies {
     }
 }
 
-/// Opens what is given and gives its chunks until nobody wants them any more.
+/// The body of an export thread: opens the source and serves chunk reads until the export ends.
 fn give(
     files: &Files,
     (log, export, source): (LogId, u64, Source),
@@ -235,7 +242,8 @@ fn give(
     }
 }
 
-/// Waits for the next call, and tends to what is given meanwhile. `None`: there will be no more.
+/// Waits for the next call, doing the snapshot's maintenance in the meantime. Returns `None` when
+/// the channel is closed.
 fn next_call(given: &mut Given, queue: &mpsc::Receiver<Call>) -> Result<Option<Call>, Fault> {
     loop {
         let wait = if given.tend()? { Duration::ZERO } else { TEND };

@@ -1,4 +1,4 @@
-//! The task that owns the node.
+//! The event loop that owns the [`Node`]: it feeds it inputs and executes its outputs.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -30,33 +30,35 @@ use crate::lull::Lull;
 use crate::net::{NetConfig, NetEvent, StartError, Transport, Trouble};
 use crate::store::{Completion, DataDir, Options, Store, StoreError};
 
-/// How many events of the network may wait for the node. A packet may have 8 MiB.
+/// Capacity of the network event channel. Each event can hold a packet of up to 8 MiB.
 const NETWORK_EVENTS_MAX: usize = 256;
-/// So many things are taken in a row before others on the thread have their turn.
+/// The loop yields to other tasks on this thread after this many consecutive events.
 const TURN_MAX: usize = 64;
 
-/// A transaction that was begun for nobody ends by itself soon after.
+/// Timeout for rolling back an unclaimed transaction. After this long the owner has aborted it
+/// anyway.
 const UNDONE_WITHIN: Duration = Duration::from_secs(10);
 
-/// A node that ends waits for so long for what is being done to the files of its copies.
+/// How long shutdown waits for file operations on the copies to finish.
 const FILES_MAX_WAIT: Duration = Duration::from_secs(30);
 
-/// What a node is started with.
+/// The configuration that a [`Runtime`] starts with.
 #[derive(Debug)]
 pub struct Setup {
-    /// Core's own, but for the addresses, which are known when the port is bound.
+    /// The core's configuration. Its addresses are filled in once the port is bound.
     pub node: NodeConfig,
-    /// Sockets.
+    /// The transport's configuration.
     pub net: NetConfig,
     /// The sources of other nodes' addresses, apart from multicast.
     pub discovery: Sources,
-    /// Where others reach HTTP; an unspecified IP stands for the node's own. `None`: nowhere.
+    /// The HTTP address to advertise, if any. An unspecified IP is replaced by the node's
+    /// advertised IP.
     pub http: Option<SocketAddr>,
-    /// Where others reach the port for clients, likewise.
+    /// The native client address to advertise, with the same rules as `http`.
     pub client: Option<SocketAddr>,
 }
 
-/// Why a node could not be started.
+/// An error while starting a node.
 #[derive(Debug, Error)]
 pub enum RuntimeError {
     /// The data directory cannot be used.
@@ -65,15 +67,15 @@ pub enum RuntimeError {
     /// The sockets cannot be opened.
     #[error(transparent)]
     Network(#[from] StartError),
-    /// No thread can be started.
-    #[error("cannot start a thread: {0}; the limit of processes of this user may be reached")]
+    /// A thread could not be spawned.
+    #[error("cannot start a thread: {0}; check the process limit (ulimit -u, TasksMax)")]
     Thread(std::io::Error),
-    /// The operating system gives no randomness.
-    #[error("the operating system gives no randomness: {0}")]
+    /// The operating system's random number generator failed.
+    #[error("cannot read random bytes from the operating system: {0}")]
     Random(getrandom::Error),
 }
 
-/// A node with its store and its sockets open, and not running yet.
+/// A node with its log store and sockets open, ready for [`Runtime::run`].
 pub struct Runtime {
     node: Node,
     narrator: Narrator,
@@ -81,7 +83,7 @@ pub struct Runtime {
     store: Store,
     durable: mpsc::UnboundedReceiver<Completion>,
     transport: Transport,
-    /// Where it listens for HTTP and for clients.
+    /// The HTTP and native client addresses, as in [`Setup`].
     listening: (Option<SocketAddr>, Option<SocketAddr>),
     network: mpsc::Receiver<NetEvent>,
     seeds: mpsc::Receiver<SeedUpdate>,
@@ -94,26 +96,26 @@ pub struct Runtime {
     copy_answers: mpsc::UnboundedReceiver<CopyAnswered>,
     replies: BTreeMap<CommandId, oneshot::Sender<Reply>>,
     sql_replies: BTreeMap<CommandId, Asked>,
-    /// Transactions that were begun for nobody, to be undone: each would hold up all other writes until its
-    /// time is up.
+    /// Rollback requests for transactions whose caller was gone when they began. Each would
+    /// otherwise block all writes to its shard until it timed out.
     unclaimed: Vec<SqlRequest>,
     commands: u64,
-    /// The source that was looked at last.
+    /// The index of the event source that was polled last.
     source: usize,
-    /// Why the store took no more.
+    /// The error with which the store rejected a batch, to be reported to the core.
     unstored: Option<String>,
-    /// Core has asked for what went over the links.
+    /// Whether the core has requested the traffic counters.
     counting: bool,
 }
 
-/// Whoever waits for what comes of a transaction.
+/// The caller of an SQL request that is in flight.
 struct Asked {
     answer: oneshot::Sender<SqlAnswer>,
-    /// The database and the shard in which an interactive one is to be begun.
+    /// The database and shard, if the request begins an interactive transaction.
     begins: Option<(String, Option<String>)>,
 }
 
-/// Something outside that the node has to deal with.
+/// An event from one of the runtime's sources.
 enum Happened {
     Due,
     Network(NetEvent),
@@ -125,21 +127,21 @@ enum Happened {
     Seeds(SeedUpdate),
 }
 
-/// How many sources there are beside the timer.
+/// The number of event sources, excluding the timer.
 const SOURCES: usize = 7;
 
-/// How a node has ended.
+/// The result of [`Runtime::run`].
 #[derive(Debug)]
 pub struct Ended {
-    /// Why.
+    /// Why the node stopped.
     pub reason: StopReason,
-    /// What it was called.
+    /// The node's name.
     pub name: String,
-    /// Its directory, still locked.
+    /// The data directory, still locked.
     pub dir: DataDir,
 }
 
-/// Monotonic time, counted from the start of the node.
+/// Monotonic time since the node started.
 #[derive(Clone, Copy, Debug)]
 struct Clock(Instant);
 
@@ -149,25 +151,26 @@ impl Clock {
     }
 
     fn instant(self, time: Time) -> Instant {
-        // Beyond what the system can count is as good as never.
+        // A deadline that overflows `Instant` is treated as far in the future.
         let later = self.0.checked_add(time.since(Time::ZERO));
         later.unwrap_or_else(|| Instant::now() + Duration::from_secs(86_400))
     }
 }
 
 impl Runtime {
-    /// Opens store and sockets and makes the node. Nothing has been sent yet.
+    /// Opens the log store and the sockets and creates the node. Nothing is sent until
+    /// [`Runtime::run`] is called.
     ///
     /// # Errors
-    /// [`RuntimeError`]: nothing runs, and the lock on the directory is gone.
+    /// [`RuntimeError`]. The lock on the data directory is released.
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// If called outside a Tokio runtime.
     pub fn open(setup: Setup, dir: DataDir) -> Result<Self, RuntimeError> {
         let Setup { node: mut config, net, discovery, http, client } = setup;
         let (completed, durable) = mpsc::unbounded_channel();
         let complete = move |completion| {
-            // After the end of the node nobody waits for it.
+            // The receiver is gone once the node has stopped.
             let _ = completed.send(completion);
         };
         let (answers, engine_answers) = mpsc::unbounded_channel();
@@ -176,7 +179,7 @@ impl Runtime {
         let engines = Engines::new(dir.path(), answers);
         let (copied, copy_answers) = mpsc::unbounded_channel();
         let copies = Copies::new(dir.path(), copied).map_err(RuntimeError::Thread)?;
-        // A node that has stopped because the disk was full comes back by itself.
+        // Free disk space first, so that a node that stopped on a full disk can restart unattended.
         leave_room(&Files::new(dir.path()));
         let (store, recovered) = dir.open(Options::default(), complete)?;
         let (read, entries) = mpsc::unbounded_channel();
@@ -219,13 +222,13 @@ impl Runtime {
         })
     }
 
-    /// Who the node is.
+    /// Returns the node's id.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.node.id()
     }
 
-    /// What it is called, as far as is known before it runs.
+    /// Returns the node's name as known before it runs.
     #[must_use]
     pub fn name(&self) -> String {
         self.node.status(self.clock.now()).name
@@ -237,19 +240,19 @@ impl Runtime {
         self.node.configuration().map(AsRef::as_ref)
     }
 
-    /// Where others reach it.
+    /// Returns the address advertised to peers.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.transport.advertised_addr()
     }
 
-    /// Where it listens; the IP may be unspecified.
+    /// Returns the listening address. Its IP may be unspecified.
     #[must_use]
     pub fn local_address(&self) -> SocketAddr {
         self.transport.local_addr()
     }
 
-    /// Runs the node to its end. Whatever was sent or written by then has gone out.
+    /// Runs the node until it stops. Queued packets and log writes are flushed before this returns.
     pub async fn run(mut self, inbox: &mut Inbox) -> Ended {
         inbox.forget_layout();
         let mut in_a_row = 0;
@@ -286,38 +289,40 @@ impl Runtime {
                 };
                 self.input(happened)
             };
-            // Questions that core does not hear of are no reason to let its timers wait.
+            // Events that never reach the core, such as status requests, must not starve its
+            // timers.
             let now = self.clock.now();
             let due = || self.node.next_timeout().filter(|due| now >= *due).map(|_| Input::Timer);
             if let Some(input) = input.or_else(due) {
                 self.node.handle(now, input);
             }
         };
-        debug!(%reason, "the node has ended");
-        // Nobody answers any more: whoever waits may ask another server.
+        debug!(%reason, "node stopped");
+        // Fail the pending SQL requests now, so that their clients can fail over.
         self.sql_replies.clear();
         self.resolver.abort();
         let name = self.node.status(self.clock.now()).name;
         self.transport.shutdown().await;
         let (mut engines, mut copies) = (self.engines, self.copies);
-        // Not on this thread, which still hears signals and answers over HTTP.
+        // Join on a blocking thread, because this one still handles signals and HTTP.
         let files = tokio::task::spawn_blocking(move || {
             engines.shutdown();
             copies.shutdown();
         });
         if let StopReason::Dissolved { .. } = reason {
-            // Their directory is to be moved aside.
+            // The data directory is about to be archived, so wait until its files are closed.
             let _ = files.await;
         } else if tokio::time::timeout(FILES_MAX_WAIT, files).await.is_err() {
             warn!(
-                "the node ends while copies are still being moved or compared: that is begun anew"
+                "shutdown timed out waiting for file operations on copies; they restart at the \
+                 next start"
             );
         }
         Ended { reason, name, dir: self.store.close() }
     }
 
-    /// What has happened already, one source after the other. A timer that is due needs no turn: core
-    /// looks at the time with every input.
+    /// Polls the event sources in round-robin order without waiting. The timer is not polled,
+    /// because the core checks its deadlines on every input.
     fn at_hand(&mut self, inbox: &mut Inbox) -> Option<Happened> {
         for _ in 0..SOURCES {
             self.source = (self.source + 1) % SOURCES;
@@ -337,8 +342,8 @@ impl Runtime {
         None
     }
 
-    /// Looks again for what happens, if that is likely to be soon: links and HTTP, which are on this
-    /// thread, have their turn between two looks.
+    /// Spin-waits for an event if recent waits were short. Yields between polls, because the link
+    /// and HTTP tasks run on this thread.
     async fn linger(&mut self, inbox: &mut Inbox, lull: &Lull, began: Instant) -> Option<Happened> {
         let patience = lull.patience()?;
         let due = self.node.next_timeout();
@@ -357,7 +362,7 @@ impl Runtime {
         }
     }
 
-    /// Waits for the next thing to happen.
+    /// Waits for the next event or timer.
     async fn wait(&mut self, inbox: &mut Inbox) -> Happened {
         let due = self.node.next_timeout().map(|time| self.clock.instant(time));
         let timer = async {
@@ -378,7 +383,7 @@ impl Runtime {
         }
     }
 
-    /// What core should hear of it; `None` if it is none of its business.
+    /// Converts an event to an input for the core, or handles it here and returns `None`.
     fn input(&mut self, happened: Happened) -> Option<Input> {
         match happened {
             Happened::Due => Some(Input::Timer),
@@ -412,7 +417,7 @@ impl Runtime {
             NetEvent::Datagram { from, bytes } => Input::Datagram { from, bytes },
             NetEvent::Moved => {
                 let address = self.transport.advertised_addr();
-                info!(%address, "others reach this node at another address from now on");
+                info!(%address, "advertised address changed");
                 Input::Moved { addresses: addresses(address, self.listening) }
             }
             NetEvent::Trouble(trouble) => {
@@ -428,7 +433,7 @@ impl Runtime {
     fn answer(&mut self, ask: Ask) -> Option<Input> {
         match ask {
             Ask::Status(answer) => {
-                // Whoever asked may have gone.
+                // The caller may be gone.
                 let _ = answer.send(self.node.status(self.clock.now()));
                 None
             }
@@ -503,9 +508,10 @@ impl Runtime {
         Input::Command { id, command }
     }
 
-    /// Carries out every output, in order; the reason once the node has ended.
+    /// Executes all pending outputs in order. Returns the stop reason if the node has stopped.
     fn drain(&mut self, inbox: &Inbox) -> Option<StopReason> {
-        // Of thousands of shards whose owner has gone: whoever is told draws the whole layout anew each time.
+        // Publish owner changes in one batch. A failover can change thousands of owners, and
+        // subscribers process the whole layout on every update.
         let mut owners = Vec::new();
         let ended = self.carry_out(inbox, &mut owners);
         if !owners.is_empty() {
@@ -519,7 +525,7 @@ impl Runtime {
             match output {
                 Output::Persist { id, ops } => {
                     if let Err(error) = self.store.submit(id, &ops) {
-                        // Told as the next input: first everything is drained.
+                        // Report this as the next input, after all outputs are drained.
                         self.unstored.get_or_insert(error.to_string());
                     }
                 }
@@ -585,10 +591,10 @@ impl Runtime {
     }
 }
 
-/// Who owns a shard, in which term.
+/// A shard's log, with its owner and term.
 type Owner = (LogId, (NodeId, Term));
 
-/// `listening`: where it does for HTTP and for clients.
+/// Builds the advertised addresses. `listening` holds the HTTP and native client addresses.
 fn addresses(node: SocketAddr, listening: (Option<SocketAddr>, Option<SocketAddr>)) -> Addresses {
     let (http, client) = listening;
     let reached = |at: SocketAddr| match at.ip().is_unspecified() {

@@ -1,4 +1,5 @@
-//! The engines of the copies that a node holds: a writing thread for each, and those that read.
+//! Runs the SQLite engines of a node's copies. Each copy has one writer thread and its own reader
+//! threads.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -24,22 +25,24 @@ use super::readers::{Query, Readers};
 use crate::copies::Files;
 use crate::engine::{Hashing, SqliteEngine, look_through, unwound, without_panic};
 
-/// A copy of which nothing has been asked for so long gives back the memory that it holds for speed.
+/// A copy that is idle for this long releases its caches.
 pub(super) const IDLE: Duration = Duration::from_secs(60);
 
-/// An owner whose logs have hardly any room left says for so long that its copy cannot be written, so that another
-/// server takes the shard over if it can. From then on it refuses what writes, and all else goes on.
+/// When disk space for the logs runs low, the owner reports a write fault for this long so that
+/// another server can take over the shard. After that it rejects writes and keeps serving
+/// everything else.
 const HANDS_OVER: Duration = Duration::from_secs(3);
-/// A copy that may be damaged is looked through for a day at most.
+/// Time limit of the background integrity check of a suspect copy: one day.
 const LOOKS_THROUGH_MS: u64 = 86_400_000;
-/// If nothing was to be written for so long, it says so anew.
+/// After this long without a write hitting low disk space, the next one starts a new handover
+/// period.
 const FORGETS: Duration = Duration::from_secs(60);
 
-/// An answer on its way to the node: of whose copy, to a call of which epoch.
+/// An engine's response, tagged with its shard's log and the epoch of the call.
 pub(super) type Answered = (LogId, u64, Answer);
 
 struct Copy {
-    /// The one that was last asked for.
+    /// The most recently opened generation.
     live: Generation,
     writer: Sender<Call>,
     readers: Readers,
@@ -48,7 +51,7 @@ struct Copy {
 }
 
 impl Copy {
-    /// Nobody can call it any more.
+    /// Closes the mailboxes and returns the threads, which then exit.
     fn end(self) -> Threads {
         let mut threads = self.readers.end();
         threads.push(self.thread);
@@ -56,10 +59,11 @@ impl Copy {
     }
 }
 
-/// The threads of a copy. They end by themselves when nobody can call them any more.
+/// The threads of one copy. They exit once their mailboxes are closed.
 pub(super) struct Threads(Vec<JoinHandle<()>>);
 
-/// All engines of a node. Calls are bounded by the node: so many for each copy.
+/// All engines of a node. The queues are unbounded, because the core limits the calls in flight per
+/// copy.
 pub(super) struct Engines {
     files: Files,
     copies: BTreeMap<LogId, Copy>,
@@ -67,12 +71,13 @@ pub(super) struct Engines {
 }
 
 impl Engines {
-    /// For the copies in the data directory `dir`.
+    /// Creates an empty set of engines for the data directory `dir`.
     pub(super) fn new(dir: &Path, answers: UnboundedSender<Answered>) -> Self {
         Self { files: Files::new(dir), copies: BTreeMap::new(), answers }
     }
 
-    /// Has the engine of a copy do something; the answer comes by the channel.
+    /// Sends a call to a copy's engine, starting its threads if necessary. The result arrives on
+    /// the response channel.
     pub(super) fn call(&mut self, log: LogId, call: Call) {
         let started = match self.copies.entry(log) {
             Entry::Occupied(copy) => Ok(copy.into_mut()),
@@ -83,16 +88,17 @@ impl Engines {
         let copy = match started {
             Ok(copy) => copy,
             Err(error) => {
-                warn!(log = log.0, %error, "no thread for a copy: its database is not served here");
-                // It is no reason to fetch another copy.
-                let limit = "raise the limit of tasks (TasksMax, ulimit -u)";
-                let fault = Fault::Full(format!("no thread for the copy: {error}; {limit}"));
+                warn!(log = log.0, %error, "cannot spawn engine threads; shard is unavailable on this node");
+                // Report exhausted resources rather than an I/O fault, because a new copy would not
+                // help.
+                let limit = "raise the process limit (TasksMax, ulimit -u)";
+                let fault = Fault::Full(format!("cannot spawn engine threads: {error}; {limit}"));
                 let _ = self.answers.send((log, call.epoch, Answer::Failed(fault)));
                 return;
             }
         };
         let Call { epoch, what } = call;
-        // The threads end only when this end of their mailboxes is dropped.
+        // Sending cannot fail: the threads run until these mailboxes are dropped.
         match what {
             CallKind::Query(id, transaction) => {
                 let path = self.files.copy(log, copy.live);
@@ -114,17 +120,17 @@ impl Engines {
         }
     }
 
-    /// Closes the engine of a copy that is not the node's any more. Statements that run are stopped, for
-    /// nobody is told of them; what its threads are at besides may take a while. Its files are in use
-    /// until they have ended.
+    /// Closes the engine of a copy that this node no longer holds. Running statements are
+    /// interrupted, because their results are no longer needed. Other work may take longer, and the
+    /// copy's files stay in use until the returned threads have exited.
     pub(super) fn close(&mut self, log: LogId) -> Option<Threads> {
         let copy = self.copies.remove(&log)?;
         copy.closing.store(true, Ordering::Relaxed);
         Some(copy.end())
     }
 
-    /// Closes all of them. What runs or is applied is stopped, for an index may take an hour; what is being
-    /// committed is finished first.
+    /// Closes all engines and waits for their threads. Running statements and log application are
+    /// interrupted, because building an index can take an hour. A commit in progress is completed.
     pub(super) fn shutdown(&mut self) {
         let copies = std::mem::take(&mut self.copies);
         copies.values().for_each(|copy| copy.closing.store(true, Ordering::Relaxed));
@@ -139,11 +145,11 @@ impl Drop for Engines {
 }
 
 impl Threads {
-    /// Waits until they have ended.
+    /// Waits for the threads to exit.
     pub(super) fn join(self) {
         for thread in self.0 {
             if thread.join().is_err() {
-                warn!("the thread of a database engine has panicked");
+                warn!("engine thread panicked");
             }
         }
     }
@@ -168,32 +174,32 @@ fn start(files: &Files, log: LogId, answers: &UnboundedSender<Answered>) -> std:
         no_room: None,
     };
     let to = answers.clone();
-    let name = format!("shard {} writes", log.0);
+    let name = format!("shard-{}-write", log.0);
     let thread = Builder::new().name(name).spawn(move || write(writing, log, calls, &to))?;
     Ok(Copy { live: Generation::ZERO, writer, readers, closing, thread })
 }
 
-/// What whoever asks for something before the copy is open is told.
+/// The fault for a call that arrives while the copy is not open.
 const CLOSED: Fault = Fault::Misuse { call: "something", state: "the copy is not open" };
 
 struct Writing {
     files: Files,
     log: LogId,
-    /// The one that is open.
+    /// The generation that is open.
     generation: Generation,
     closing: Arc<AtomicBool>,
-    /// Tells those who read that the WAL is far too long.
+    /// Set to tell the readers that the WAL has grown too large.
     overgrown: Arc<AtomicBool>,
-    /// The hash that was last asked for.
+    /// The most recent content hash computation.
     hashing: Option<Hashing>,
     engine: Option<SqliteEngine>,
-    /// The epoch in which a call has failed: nothing more of it is done.
+    /// The epoch in which a call failed. Later calls of that epoch are dropped.
     failed: Option<u64>,
-    /// The disk has failed it since it was opened last.
+    /// Whether a disk error has occurred since the copy was last opened.
     is_doubtful: bool,
-    /// Whoever looks whether the copy is damaged, as SQLite has said.
+    /// The background integrity check, started after SQLite reported corruption.
     looking: Option<JoinHandle<Result<Position, Fault>>>,
-    /// Since when there has been no room for what was to be written, and when that was found last.
+    /// When a write first and most recently found too little disk space for the logs.
     no_room: Option<(Instant, Instant)>,
 }
 
@@ -210,7 +216,7 @@ fn write(
         if let CallKind::Hash(mark, scope) = what {
             let to = answers.clone();
             let tell = move |hash| {
-                // Whoever asked is gone with the node.
+                // The receiver is gone if the node has stopped.
                 let _ = to.send((log, epoch, Answer::Hashed(mark, hash)));
             };
             writing.hash(log, scope, tell);
@@ -218,7 +224,7 @@ fn write(
         }
         let answer = without_panic(|| writing.carry_out(what)).unwrap_or_else(|fault| {
             if !writing.closing.load(Ordering::Relaxed) {
-                warn!(log = log.0, %fault, "a database engine has failed");
+                warn!(log = log.0, %fault, "database engine failed");
             }
             writing.failed = Some(epoch);
             writing.is_doubtful |= matches!(fault, Fault::Io(_) | Fault::Full(_));
@@ -235,7 +241,7 @@ impl Writing {
     fn rest(&mut self) {
         let Some(engine) = &mut self.engine else { return };
         if let Err(fault) = engine.rest() {
-            warn!(log = self.log.0, %fault, "a database at rest cannot be written: it is opened again");
+            warn!(log = self.log.0, %fault, "cannot flush idle database; it will be reopened");
             (self.engine, self.is_doubtful) = (None, true);
         }
     }
@@ -301,8 +307,9 @@ impl Writing {
         })
     }
 
-    /// Runs a batch. One at which the engine panics would be run again and again, and those beside it with it:
-    /// so the engine is opened anew, and runs the first by itself, which is answered whatever comes of it.
+    /// Executes a batch. A transaction that makes the engine panic would otherwise be retried
+    /// forever, together with the rest of its batch. So after a panic the engine is reopened and
+    /// the first transaction is run alone, which always produces a result for it.
     fn execute(&mut self, batch: &[Transaction], limits: &SqlLimits) -> Result<Executed, Fault> {
         let Some(engine) = &mut self.engine else { return Err(CLOSED) };
         let stood = engine.position();
@@ -321,36 +328,44 @@ impl Writing {
         }
     }
 
-    /// Opens the engine anew after a transaction at which it has failed; what to tell whoever sent that.
+    /// Reopens the engine after a transaction crashed it. Returns the error for that transaction's
+    /// client.
     fn open_again(&mut self, stood: Position, said: String) -> Result<SqlError, Fault> {
-        warn!(log = self.log.0, said, "a transaction has failed, and the engine is opened again");
+        warn!(log = self.log.0, said, "transaction crashed the engine; reopening");
         self.open(self.generation, false)?;
         if self.engine.as_ref().is_none_or(|engine| engine.position() != stood) {
-            // Whoever is told so has it opened again, and goes on from the log.
-            return Err(Fault::Io(format!("{said}; its last commits are not in the file")));
+            // The fault makes the core reopen the copy and replay the missing entries from the log.
+            return Err(Fault::Io(format!(
+                "{said}; the most recent commits are missing from the reopened file"
+            )));
         }
         Ok(SqlError { kind: SqlErrorKind::Engine, code: 0, message: said, statement: 0 })
     }
 
-    /// The same where SQLite takes the copy for damaged. It says so too when a full-text index cannot compile a
-    /// statement of its own: one server after the other would throw its copy away. So it is looked through, beside all
-    /// else, and goes on until damage is found.
+    /// Like [`Self::open_again`], for a transaction on which SQLite reported corruption.
+    ///
+    /// SQLite also reports corruption when a full-text index cannot prepare one of its internal
+    /// statements. Trusting that would make one server after another discard a healthy copy. So an
+    /// integrity check runs in the background, and the copy stays in use unless it finds
+    /// corruption.
     fn not_damaged(&mut self, stood: Position, said: String) -> Result<SqlError, Fault> {
         let error = self.open_again(stood, said)?;
         if self.looking.is_none() {
             let (path, closing) =
                 (self.files.copy(self.log, self.generation), Arc::clone(&self.closing));
             let look = move || look_through(&path, &closing, LOOKS_THROUGH_MS);
-            let looking = Builder::new().name(format!("shard {} is looked at", self.log.0));
+            let looking = Builder::new().name(format!("shard-{}-check", self.log.0));
             let looking = looking.spawn(look);
             self.looking = Some(looking.map_err(|_| Fault::Corrupt(error.message.clone()))?);
         }
-        let message = format!("{}. Whether it is damaged is being looked into", error.message);
+        let message =
+            format!("{}; an integrity check of the database has been started", error.message);
         Ok(SqlError { message, ..error })
     }
 
-    /// What was run, if there is room for it in the logs. Otherwise nothing of it is left: a log that fills its
-    /// disk ends the node, and nobody could even drop a database then.
+    /// Returns `executed` if the logs have enough disk space, and otherwise rolls it back and fails
+    /// its transactions. A full disk would stop the node, and then not even a database could be
+    /// dropped to free space.
     fn with_room(&mut self, executed: Executed) -> Result<Executed, Fault> {
         if executed.effects.is_empty() || self.files.no_room_for_logs().is_none() {
             return Ok(executed);
@@ -370,13 +385,14 @@ impl Writing {
         let refused = |outcome: Outcome| outcome.and(Err(error.clone()));
         let mut outcomes: Vec<Outcome> = executed.outcomes.into_iter().map(refused).collect();
         if outcomes.is_empty() {
-            // Something was to be done before the first could run, which would be tried again for ever.
+            // The batch produced only preparatory work. Fail its first transaction, or it would be
+            // retried forever.
             outcomes.push(Err(error));
         }
         Ok(Executed { outcomes, effects: Bytes::new() })
     }
 
-    /// Has the content as it is now hashed on a thread of its own, one at a time.
+    /// Hashes the current content on a separate thread. Only one hash runs at a time.
     fn hash(
         &mut self,
         log: LogId,
@@ -385,11 +401,11 @@ impl Writing {
     ) {
         let busy = self.hashing.as_ref().is_some_and(|hashing| !hashing.is_finished());
         let view = match &self.engine {
-            _ if busy => Err(Fault::Io("an earlier hash of this copy is still under way".into())),
+            _ if busy => Err(Fault::Io("an earlier hash of this copy is still running".into())),
             Some(engine) => engine.view(scope),
             None => Err(Fault::Misuse { call: "hash", state: "the copy is not open" }),
         };
-        let name = format!("shard {} hashes", log.0);
+        let name = format!("shard-{}-hash", log.0);
         let told = tell.clone();
         match view.and_then(|view| Hashing::start(view, name, tell)) {
             Ok(hashing) => self.hashing = Some(hashing),
@@ -412,7 +428,7 @@ impl Writing {
     }
 }
 
-/// A transaction of which nothing is left.
+/// The result of a single transaction that failed and has no effects.
 fn refused(error: SqlError) -> Executed {
     Executed { outcomes: vec![Err(error)], effects: Bytes::new() }
 }

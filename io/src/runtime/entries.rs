@@ -1,5 +1,5 @@
-//! Entries that are read back from the store for the node: a thread of its own, for the disk may be
-//! slow, and the node must not wait for it.
+//! Reads Raft log entries from the store on a dedicated thread, so that a slow disk does not block
+//! the node.
 
 use std::sync::mpsc;
 use std::thread::{Builder, JoinHandle};
@@ -11,11 +11,11 @@ use tracing::{error, warn};
 
 use crate::store::{Reader, StoreError};
 
-/// An answer on its way to the node.
+/// The result of a log read, tagged with its log and read id.
 pub(super) type Entries = (LogId, ReadId, Result<Vec<Entry>, Unreadable>);
 
-/// The thread that reads. Questions are bounded by the node: one for each member of each log, and one
-/// for each copy.
+/// The log reader thread. Its queue is unbounded, because the core has at most one read in flight
+/// per follower of each log and one per copy.
 pub(super) struct EntryReader {
     questions: Option<mpsc::Sender<(LogId, LogRead)>>,
     thread: Option<JoinHandle<()>>,
@@ -25,7 +25,7 @@ impl EntryReader {
     /// Starts the thread.
     ///
     /// # Errors
-    /// The system has no thread left.
+    /// The thread could not be spawned.
     pub(super) fn start(
         reader: Reader,
         answers: UnboundedSender<Entries>,
@@ -41,10 +41,11 @@ impl EntryReader {
         Ok(Self { questions: Some(questions), thread: Some(thread) })
     }
 
-    /// Asks for entries; the answer comes by the channel.
+    /// Queues a read. The result arrives on the response channel.
     pub(super) fn ask(&self, log: LogId, read: LogRead) {
         if let Some(questions) = &self.questions {
-            // The thread ends only when this end of its channel is dropped.
+            // Sending cannot fail while the node runs: the thread exits only when a channel is
+            // closed.
             let _ = questions.send((log, read));
         }
     }
@@ -54,14 +55,14 @@ impl Drop for EntryReader {
     fn drop(&mut self) {
         self.questions = None;
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            warn!("the thread that reads entries of logs has panicked");
+            warn!("log reader thread panicked");
         }
     }
 }
 
 fn carry_out(reader: &Reader, log: LogId, read: LogRead) -> Result<Vec<Entry>, Unreadable> {
     reader.read(log, read.from..read.to, read.bytes_max).map_err(|error| {
-        error!(log = log.0, %error, "entries of a log cannot be read back");
+        error!(log = log.0, %error, "cannot read log entries");
         match error {
             StoreError::EntryUnreadable { index, .. } => Unreadable { index: Index(index) },
             _ => Unreadable { index: read.from },

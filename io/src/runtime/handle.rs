@@ -1,4 +1,5 @@
-//! How the rest of the process asks a running node, and how it hears of changes.
+//! The interface through which the rest of the process sends requests to a running node and follows
+//! its changes.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -18,40 +19,40 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use super::snapshot::Snapshot;
 use crate::copies::UploadFile;
 
-/// How many questions and commands may wait for the node; more callers wait for their turn.
+/// Capacity of the request channel. Further callers wait.
 const ASKS_MAX: usize = 64;
-/// How many changes of the layout a slow listener may lag behind before it is sent the newest.
+/// A subscriber that lags by more than this many layout changes skips to the latest.
 const CHANGES_MAX: usize = 64;
 
-/// What clients are told of the cluster, as this node knows it.
+/// This node's view of the cluster, as published to clients.
 #[derive(Clone, Debug, Default)]
 pub struct Layout {
-    /// The configuration applied last.
+    /// The most recently applied cluster configuration.
     pub configuration: Option<Arc<Configuration>>,
-    /// Who coordinates.
+    /// The current coordinator, if known.
     pub coordinator: Option<NodeId>,
-    /// In which term.
+    /// The coordinator's Raft term.
     pub term: Term,
-    /// Who leads the log of each shard of which this node has a part, as far as it knows, and in which
-    /// term.
+    /// The last known owner and term of each shard in which this node participates.
     pub owners: BTreeMap<LogId, (NodeId, Term)>,
-    /// The copies that are not whole.
+    /// The copies that are not complete.
     pub copies: Vec<(LogId, NodeId, CopyReport)>,
     /// The members on this host. Only their addresses are passed on to clients.
     pub local_peers: LocalPeers,
 }
 
-/// The node has stopped: nobody is there to answer.
+/// The request was not answered because the node has stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error("the node has stopped")]
 pub struct Stopped;
 
-/// What came of a transaction.
+/// The response to an SQL request.
 #[derive(Clone, PartialEq, Debug)]
 pub struct SqlAnswer {
-    /// What came of it.
+    /// The outcome of the request.
     pub reply: SqlReply,
-    /// The shard that was asked; `None`: nobody was, or the cluster is another one by now.
+    /// The shard that handled the request. `None` if it reached no shard, or if the node has since
+    /// joined another cluster.
     pub of: Option<ShardId>,
 }
 
@@ -66,32 +67,35 @@ pub(super) enum Ask {
     Upload { database: String, shard: String, answer: oneshot::Sender<UploadBegun> },
 }
 
-/// A snapshot of the node's own copy of a shard, or why there is none.
+/// The response to a snapshot request.
 pub(super) type SnapshotBegun = Result<Snapshot, NoSnapshot>;
 
-/// An empty file that is to become the content of a shard, or why there is none.
+/// The response to an upload request: an empty file to write the database to.
 pub(super) type UploadBegun = Result<UploadFile, NoSnapshot>;
 
-/// Why there is no snapshot of a copy, or no place for a file.
+/// An error while starting a snapshot or an upload.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum NoSnapshot {
-    /// There is no such shard.
-    #[error("there is no shard '{shard}' of a database '{database}'; `quorate db list` lists them")]
+    /// The shard does not exist.
+    #[error(
+        "no shard '{shard}' in database '{database}'; list the databases with `quorate db list`"
+    )]
     Unknown {
-        /// As given.
+        /// The requested database name.
         database: String,
-        /// As given.
+        /// The requested shard name.
         shard: String,
     },
-    /// This node holds no copy of it that can be used now.
-    #[error("this node has no copy of it that can be used now; ask another")]
+    /// This node has no usable copy of the shard at the moment.
+    #[error("this node has no usable copy of the shard; try another server")]
     NotHere,
-    /// It could not be made.
-    #[error("the file could not be made: {0}")]
+    /// The file could not be created.
+    #[error("cannot create the file: {0}")]
     Failed(Fault),
 }
 
-/// Asks a running node; cheap to clone. It outlives a change of the node's identity.
+/// A handle for sending requests to the running node. It is cheap to clone and stays valid when the
+/// node gets a new identity.
 #[derive(Clone, Debug)]
 pub struct Handle {
     asks: mpsc::Sender<Ask>,
@@ -100,7 +104,8 @@ pub struct Handle {
     stopped: watch::Receiver<Option<StopReason>>,
 }
 
-/// The node's end of its [`Handle`]s: kept across the identities that one process takes on.
+/// The node's end of its [`Handle`]s. It is reused when the process restarts the node with a new
+/// identity.
 #[derive(Debug)]
 pub struct Inbox {
     asks: mpsc::Receiver<Ask>,
@@ -109,7 +114,7 @@ pub struct Inbox {
     stopped: watch::Sender<Option<StopReason>>,
 }
 
-/// Makes a handle and the inbox it leads to.
+/// Creates a connected handle and inbox.
 #[must_use]
 pub fn channel() -> (Handle, Inbox) {
     let (asks, asks_in) = mpsc::channel(ASKS_MAX);
@@ -139,10 +144,10 @@ impl Handle {
         answered.await.map_err(|_| Stopped)
     }
 
-    /// What the node knows at the moment.
+    /// Returns the node's current status.
     ///
     /// # Errors
-    /// [`Stopped`] when it has ended.
+    /// [`Stopped`] if the node has stopped.
     pub async fn status(&self) -> Result<Status, Stopped> {
         self.request(Ask::Status).await
     }
@@ -159,27 +164,27 @@ impl Handle {
         self.request(|answer| Ask::Readiness(traffic, database, answer)).await
     }
 
-    /// What the node itself has measured.
+    /// Returns this node's statistics.
     ///
     /// # Errors
-    /// [`Stopped`] when it has ended.
+    /// [`Stopped`] if the node has stopped.
     pub async fn measures(&self) -> Result<Measures, Stopped> {
         self.request(Ask::Measures).await
     }
 
-    /// Has the node run a transaction, itself or through the node that can, and waits for what came
-    /// of it.
+    /// Runs an SQL request, locally or by forwarding it to another node, and waits for the
+    /// response.
     ///
     /// # Errors
-    /// [`Stopped`] when it ended before it answered: a write may have been done.
+    /// [`Stopped`] if the node stopped before it responded. A write may have been applied.
     pub async fn sql(&self, request: SqlRequest) -> Result<SqlAnswer, Stopped> {
         self.request(|answer| Ask::Sql(Box::new(request), answer)).await
     }
 
-    /// The node's own copy of a shard as it is now. Writes go on.
+    /// Takes a snapshot of this node's copy of a shard, without blocking writes.
     ///
     /// # Errors
-    /// [`Stopped`] when the node has ended; inside: why there is none.
+    /// [`Stopped`] if the node has stopped. The inner error says why no snapshot could be taken.
     pub async fn snapshot(
         &self,
         database: &str,
@@ -189,13 +194,13 @@ impl Handle {
         self.request(|answer| Ask::Snapshot { database, shard, answer }).await
     }
 
-    /// A place for a file that is to become the content of a shard by [`SqlKind::Restore`]. The node need
-    /// not hold a copy of the shard. The file is removed when it is dropped.
+    /// Creates a file into which to upload a database for [`SqlKind::Restore`]. The node need not
+    /// hold a copy of the shard. The file is removed when it is dropped.
     ///
     /// [`SqlKind::Restore`]: quorate_core::shard::SqlKind::Restore
     ///
     /// # Errors
-    /// [`Stopped`] when the node has ended; inside: why there is none.
+    /// [`Stopped`] if the node has stopped. The inner error says why the file could not be created.
     pub async fn upload(
         &self,
         database: &str,
@@ -205,22 +210,22 @@ impl Handle {
         self.request(|answer| Ask::Upload { database, shard, answer }).await
     }
 
-    /// Has the node carry out `command` and waits for its answer. For [`Command::Stop`] see
-    /// [`Handle::stopped`]: the node may end before it answers.
+    /// Runs `command` and waits for its reply. After [`Command::Stop`] the node may exit without
+    /// replying, so use [`Handle::stopped`] to wait for it.
     ///
     /// # Errors
-    /// [`Stopped`] when it ended before it answered.
+    /// [`Stopped`] if the node stopped before it replied.
     pub async fn command(&self, command: Command) -> Result<Reply, Stopped> {
         self.request(|answer| Ask::Command(Box::new(command), answer)).await
     }
 
-    /// What clients are told at the moment.
+    /// Returns the current layout.
     #[must_use]
     pub fn layout(&self) -> Layout {
         self.layout.borrow().clone()
     }
 
-    /// The configuration that was applied last, which is part of the layout.
+    /// Returns the most recently applied cluster configuration.
     #[must_use]
     pub fn configuration(&self) -> Option<Arc<Configuration>> {
         self.layout.borrow().configuration.clone()
@@ -236,17 +241,17 @@ impl Handle {
             .is_some_and(|config| layout.local_peers.accepts(token, config))
     }
 
-    /// The changes of the layout from now on. A listener that lags more than 64 behind is told so
-    /// and goes on with [`Handle::layout`].
+    /// Subscribes to layout changes. A subscriber that lags by more than 64 changes gets a `Lagged`
+    /// error and should resume from [`Handle::layout`].
     #[must_use]
     pub fn changes(&self) -> broadcast::Receiver<Layout> {
         self.changes.subscribe()
     }
 
-    /// Hands the present layout to `told`, and then each change as it comes, until the node ends; to
-    /// who lags behind, the newest.
+    /// Calls `told` with the current layout and then with each change, until the node stops. If the
+    /// callback lags, it skips to the latest layout.
     pub async fn follow(self, mut told: impl FnMut(&Layout)) {
-        // First the subscription, then the present state: nothing falls between the two.
+        // Subscribe before reading the current layout, so that no change is missed.
         let mut changes = self.changes();
         told(&self.layout());
         loop {
@@ -257,7 +262,7 @@ impl Handle {
             match change {
                 Ok(layout) => told(&layout),
                 Err(RecvError::Lagged(_)) => {
-                    // What waits is older than what is told now.
+                    // Discard the queued changes, which are older than the current layout.
                     changes = changes.resubscribe();
                     told(&self.layout());
                 }
@@ -266,13 +271,13 @@ impl Handle {
         }
     }
 
-    /// Whether the process's node has ended for good.
+    /// Whether the node has stopped permanently.
     #[must_use]
     pub fn has_stopped(&self) -> bool {
         self.stopped.borrow().is_some()
     }
 
-    /// Waits until the process's node has ended for good, and says why.
+    /// Waits until the node has stopped permanently, and returns the reason.
     pub async fn stopped(&self) -> Option<StopReason> {
         let mut stopped = self.stopped.clone();
         stopped.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone())
@@ -280,7 +285,7 @@ impl Handle {
 }
 
 impl Inbox {
-    /// Tells all who wait in [`Handle::stopped`]. No node runs after this.
+    /// Marks the node as permanently stopped and wakes all callers of [`Handle::stopped`].
     pub fn close(self, reason: StopReason) {
         self.stopped.send_replace(Some(reason));
     }
@@ -289,15 +294,15 @@ impl Inbox {
         self.asks.recv().await
     }
 
-    /// The next question if there is one.
+    /// Returns the next request without waiting.
     pub(super) fn next_now(&mut self) -> Option<Ask> {
         self.asks.try_recv().ok()
     }
 
-    /// Changes what clients are told, and tells those who listen.
+    /// Modifies the layout and notifies the subscribers.
     pub fn publish(&self, change: impl FnOnce(&mut Layout)) {
         self.layout.send_modify(change);
-        // Nobody listening is no error.
+        // The send fails if there are no subscribers, which is fine.
         let _ = self.changes.send(self.layout.borrow().clone());
     }
 

@@ -1,7 +1,7 @@
-//! Calls on their way to a thread that carries them out one after the other.
+//! A queue of calls to a worker thread.
 //!
-//! Not a channel of the standard library: that rings while it holds its lock, and where the woken thread
-//! takes over the processor it meets that lock again and goes back to sleep.
+//! The standard library's channel is not used because it notifies while holding its lock. If the
+//! woken thread preempts the sender, it blocks on that lock and goes back to sleep.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -11,9 +11,9 @@ use crate::lull::Lull;
 
 struct Queue<T> {
     waiting: VecDeque<T>,
-    /// The receiver sleeps.
+    /// Whether the receiver is blocked on the condition variable.
     asleep: bool,
-    /// One of both ends is gone.
+    /// Whether the sender or the receiver has been dropped.
     closed: bool,
 }
 
@@ -22,22 +22,22 @@ struct Shared<T> {
     bell: Condvar,
 }
 
-/// The end that puts in. Dropped, it lets the receiver take what is there, and end.
+/// The sending end. After it is dropped, the receiver drains the queue and then gets `None`.
 pub(super) struct Sender<T>(Arc<Shared<T>>);
 
-/// The end that takes out.
+/// The receiving end.
 pub(super) struct Receiver<T> {
     shared: Arc<Shared<T>>,
     lull: Lull,
 }
 
-/// Another one who takes out, beside the receiver.
+/// An additional, non-blocking consumer of the queue.
 pub(super) struct Helper<T>(Arc<Shared<T>>);
 
-/// Nothing has come in time.
+/// No item arrived before the timeout.
 struct NothingCame;
 
-/// A mailbox, unbounded: whoever sends keeps the bound.
+/// Creates an unbounded mailbox. The sender is responsible for limiting its size.
 pub(super) fn mailbox<T>() -> (Sender<T>, Receiver<T>) {
     let queue = Queue { waiting: VecDeque::new(), asleep: false, closed: false };
     let shared = Arc::new(Shared { queue: Mutex::new(queue), bell: Condvar::new() });
@@ -61,7 +61,7 @@ impl<T> Shared<T> {
 }
 
 impl<T> Sender<T> {
-    /// Puts one in; what nobody takes any more is dropped.
+    /// Enqueues an item, or drops it if the receiver is gone.
     pub(super) fn send(&self, item: T) {
         self.0.change(|queue| {
             if !queue.closed {
@@ -70,14 +70,14 @@ impl<T> Sender<T> {
         });
     }
 
-    /// Somebody who helps the receiver.
+    /// Creates an additional consumer.
     pub(super) fn helper(&self) -> Helper<T> {
         Helper(Arc::clone(&self.0))
     }
 }
 
 impl<T> Helper<T> {
-    /// Takes the next one, if there is one that `fits`. Never waits.
+    /// Takes the first item if it satisfies `fits`. Never blocks.
     pub(super) fn take_if(&self, fits: impl FnOnce(&T) -> bool) -> Option<T> {
         let mut queue = self.0.lock();
         if queue.waiting.front().is_some_and(fits) { queue.waiting.pop_front() } else { None }
@@ -91,8 +91,8 @@ impl<T> Drop for Sender<T> {
 }
 
 impl<T> Receiver<T> {
-    /// Waits for the next one. `None`: there will be none. If none has come for as long as `patience`, it
-    /// does `rest`, and waits on.
+    /// Waits for the next item, or returns `None` once the mailbox is closed and empty. Calls
+    /// `rest` once if nothing arrives within `patience`, and then keeps waiting.
     pub(super) fn receive_or(&mut self, patience: Duration, rest: impl FnOnce()) -> Option<T> {
         let began = Instant::now();
         let at_once = self.lull.look(began, || {
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_sent_comes_in_its_order_also_when_the_sender_is_gone() {
+    fn items_arrive_in_order_after_the_sender_is_dropped() {
         let (sender, mut receiver) = mailbox();
         (0..5).for_each(|n| sender.send(n));
         drop(sender);
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_receiver_that_sleeps_or_looks_again_misses_nothing() {
+    fn no_item_is_lost_whether_the_receiver_spins_or_parks() {
         let (there, mut calls) = mailbox();
         let (back, mut answers) = mailbox();
         let thread = thread::spawn(move || {
@@ -169,7 +169,7 @@ mod tests {
             }
         });
         for n in 0..2000 {
-            // Now and then it has fallen asleep.
+            // Occasionally wait long enough for the receiver to park.
             if n % 100 == 0 {
                 thread::sleep(Duration::from_millis(2));
             }
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_helper_takes_the_next_one_if_it_fits() {
+    fn helper_takes_the_first_item_only_if_it_matches() {
         let (sender, mut receiver) = mailbox();
         let helper = sender.helper();
         assert_eq!(helper.take_if(|_| true), None);
@@ -193,11 +193,11 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_for_long_rests_once_and_waits_on() {
+    fn idle_callback_runs_once_and_waiting_continues() {
         let (sender, mut receiver) = mailbox();
         sender.send(1);
         let patience = Duration::from_millis(1);
-        assert_eq!(receiver.receive_or(patience, || unreachable!("there is something")), Some(1));
+        assert_eq!(receiver.receive_or(patience, || unreachable!("an item is queued")), Some(1));
         let thread = thread::spawn(move || {
             let mut rests = 0;
             (receiver.receive_or(patience, || rests += 1), rests)
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_takes_any_more_is_dropped() {
+    fn items_are_dropped_once_the_receiver_is_gone() {
         let (sender, receiver) = mailbox();
         let item = Arc::new(());
         sender.send(Arc::clone(&item));

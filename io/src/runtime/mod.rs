@@ -1,14 +1,15 @@
-//! Drives a [`quorate_core::Node`] with real sockets, a real disk and the real clock.
+//! Drives a [`quorate_core::Node`] with real sockets, disks and time.
 //!
-//! One task owns the node and does as core's contract says: one input, then every output, then
-//! the next input. It decides nothing. What happens outside reaches it through channels:
+//! One task owns the node and follows the core's contract: deliver one input, execute all outputs,
+//! then deliver the next input. The runtime makes no cluster decisions itself. Events reach it
+//! through channels:
 //!
 //! ```text
 //! net::Transport ── events ───┐
-//! store (its thread) ─ done ──┤                  ┌── Persist ──> store
+//! log store ─── completions ──┤                  ┌── Persist ──> log store
 //! discovery ──────── seeds ───┼─> Runtime::run ──┼── Packet, Dial, Close, Datagram ──> transport
 //! Handle (HTTP, signals) ─────┤   owns the Node  ├── Reply ──> Handle
-//! timer ──────────────────────┘                  └── Event ──> Handle's listeners, and the log
+//! timer ──────────────────────┘                  └── Event ──> Handle's subscribers, and the log
 //! ```
 
 mod copies;

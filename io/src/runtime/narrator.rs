@@ -1,4 +1,4 @@
-//! Turns what core reports into log lines that a person can act on.
+//! Writes log lines for the events that the core reports.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,7 +10,8 @@ use tracing::{debug, error, info, warn};
 
 use super::refusals::Refusals;
 
-/// Remembers the last configuration, so that it can say what changed, and names for ids.
+/// Logs core events. Keeps the previous cluster configuration to log what changed and to map node
+/// ids to names.
 #[derive(Debug)]
 pub(super) struct Narrator {
     me: NodeId,
@@ -24,7 +25,7 @@ impl Narrator {
         Self { me, held: None, state: None, refused: Refusals::default() }
     }
 
-    /// Writes the line, or the lines, for one event.
+    /// Logs one event.
     pub(super) fn tell(&mut self, event: &Event) {
         match event {
             Event::Configuration(configuration) => self.configuration(configuration),
@@ -37,78 +38,77 @@ impl Narrator {
                 }
             }
             Event::JoinRefused(rejection) => {
-                warn!(reason = %rejection, "join refused; retrying");
+                warn!(reason = %rejection, "join request rejected; retrying");
             }
             Event::NoQuorum(no_quorum) => no_quorum_lost(no_quorum),
-            Event::QuorumRestored => info!("the quorum is back: changes are decided again"),
+            Event::QuorumRestored => info!("quorum restored"),
             Event::Split { other, clash } => error!(
                 %other, reason = clash.as_ref().map(ToString::to_string),
-                "SPLIT: another cluster of this group also holds databases; both keep serving. To \
-                 make this cluster give way, archiving its conflicting databases, run `quorate merge \
-                 --into {}` on one of its masters",
+                "SPLIT: another cluster of this group also holds databases, and both keep \
+                 serving; to merge this cluster into the other and archive its conflicting \
+                 databases, run `quorate merge --into {}` on one of this cluster's masters",
                 other.short()
             ),
             Event::Bringing { into } => warn!(
                 %into,
-                "this cluster of one server ends, and brings its databases to another of its group: \
-                 writes wait until they are there"
+                "merging this single-server cluster into another; writes are paused until its \
+                 databases are imported"
             ),
             Event::Brought { database, shard } => info!(
-                %database, %shard, "a shard that this node has brought is in its place"
+                %database, %shard, "shard imported"
             ),
             Event::NotBrought { database, shard, reason } => error!(
                 %database, %shard, %reason,
-                "a shard that this node brings cannot be put in its place; it is tried again. Nobody \
-                 else has it: do not remove what lies under backup/clusters"
+                "shard import failed; retrying. Do not remove backup/clusters, which holds the \
+                 only copy"
             ),
             Event::StalePeer { peer, reason } => warn!(
                 peer = self.name(*peer),
                 id = %peer,
                 %reason,
-                "a peer with a restored or cloned data directory was sent away; it can come back \
-                 with `quorate start --new-identity`"
+                "rejected a peer with a restored or cloned data directory; restart it with \
+                 `quorate start --new-identity`"
             ),
             Event::Copies(_) | Event::LocalPeers(_) => {}
             Event::Owner { log, node, term } => {
-                debug!(log = log.0, owner = self.name(*node), term = term.0, "a shard has an owner")
+                debug!(log = log.0, owner = self.name(*node), term = term.0, "shard owner changed")
             }
             Event::CopyBegan { database, shard, donor, why } => info!(
-                %database, %shard, donor = self.name(*donor), %why,
-                "a whole copy is fetched: the log alone would not do"
+                %database, %shard, donor = self.name(*donor), reason = %why,
+                "snapshot transfer started"
             ),
             Event::CopyDone { database, shard, donor, bytes, kept, ms } => info!(
-                %database, %shard, donor = self.name(*donor), bytes, kept, ms,
-                "a whole copy has come and takes the place of the old one"
+                %database, %shard, donor = self.name(*donor), bytes, reused_bytes = kept, ms,
+                "snapshot transfer completed"
             ),
             Event::CopyFailed { database, shard, donor: Some(donor), reason } => warn!(
                 %database, %shard, donor = self.name(*donor), %reason,
-                "a copy does not come from this server; what came of it is kept, and another is asked"
+                "snapshot transfer failed; resuming from another donor"
             ),
             Event::CopyFailed { database, shard, donor: None, reason } => warn!(
                 %database, %shard, %reason,
-                "a copy cannot be written here; it is tried again. Look at the data directory's disk"
+                "cannot write the received snapshot; retrying. Check the data directory's disk"
             ),
             Event::Damaged { log: LogId::CONFIGURATION } => error!(
-                "DAMAGED: part of this node's log is unreadable; it takes no part in decisions. \
-                 Stop it and bring it back with `quorate start --new-identity`"
+                "DAMAGED: the configuration log is corrupt and this node no longer votes; stop it \
+                 and run `quorate start --new-identity`"
             ),
             Event::Damaged { log } => error!(
                 log = log.0,
-                "DAMAGED: part of a database's log is unreadable; this node takes no part in what is \
-                 decided about that database. Stop it and bring it back with \
-                 `quorate start --new-identity`, or if no other server has the database, with \
-                 `quorate recover`"
+                "DAMAGED: a shard's log is corrupt and this node no longer votes for that shard; \
+                 stop it and run `quorate start --new-identity`, or `quorate recover` if no other \
+                 server has the database"
             ),
             Event::LogUnreadable { log, index } => error!(
                 log = log.0,
                 entry = index.0,
-                "an entry of a database's log cannot be read from the disk any more; whoever lacks it \
-                 gets a full copy. Look after the disk"
+                "log entry is unreadable; followers that need it will get a snapshot instead. \
+                 Check the disk"
             ),
             Event::Paused { ms } => warn!(
                 ms,
-                "this process was not running for a while (a suspended machine, a stopped process, \
-                 no processor time); what it believed of others in that time is void"
+                "process was paused (suspended, stopped or starved of CPU); discounting the pause \
+                 in failure detection"
             ),
         }
     }
@@ -118,8 +118,8 @@ impl Narrator {
             warn!(
                 %peer,
                 not_logged,
-                "group, password or encryption settings differ from this peer's: neither lets the \
-                 other in; make them equal on both. This node goes on trying"
+                "peer authentication failed: group name, password or encryption settings differ; \
+                 make them equal on both nodes"
             );
         }
     }
@@ -149,7 +149,8 @@ impl Narrator {
 
     fn configuration(&mut self, new: &Arc<Configuration>) {
         let old = self.held.replace(Arc::clone(new));
-        // What it learns at once, at a start or a join, is one line; later changes are a line each.
+        // The first configuration after a start or join is logged as one line. Later changes get
+        // one line each.
         let Some(old) = old.filter(|old| old.cluster == new.cluster) else {
             let servers: Vec<&str> = new.servers.values().map(|s| s.name.as_str()).collect();
             let (cluster, version) = (new.cluster, new.version.0);
@@ -166,9 +167,12 @@ impl Narrator {
         for (id, server) in old.servers.iter().filter(|(id, _)| !new.servers.contains_key(*id)) {
             let renewed = new.servers.values().any(|s| s.replaces == Some(*id));
             if *id == self.me && self.state == Some(State::Leaving) {
-                info!(version = version.0, "the others have taken leave of this node");
+                info!(
+                    version = version.0,
+                    "this node was removed from the cluster for graceful shutdown"
+                );
             } else if *id == self.me {
-                warn!(version = version.0, "this node is no longer a server of the cluster");
+                warn!(version = version.0, "this node was removed from the cluster");
             } else if !renewed {
                 warn!(version = version.0, server = server.name, %id, "server removed");
             }
@@ -183,15 +187,15 @@ impl Narrator {
 
 fn no_quorum_lost(no_quorum: &NoQuorum) {
     if no_quorum.missing.is_empty() {
-        debug!(voters = no_quorum.voters, "an election is under way");
+        debug!(voters = no_quorum.voters, "election in progress");
         return;
     }
     error!(
         missing = no_quorum.missing.join(", "),
         voters = no_quorum.voters,
-        enough = no_quorum.tie_breaker,
+        tie_breaker = no_quorum.tie_breaker,
         advice = no_quorum.advice.as_ref().map(ToString::to_string),
-        "NoQuorum: too few voters are reachable; nothing can be changed"
+        "NoQuorum: too few voters are reachable; the cluster configuration cannot be changed"
     );
 }
 
@@ -199,10 +203,10 @@ fn joined(version: ConfigVersion, id: NodeId, server: &Server, old: &Configurati
     let (name, at) = (&server.name, server.addresses.node);
     let (role, registration) = (server.role, server.registration);
     if let Some(before) = server.replaces.filter(|before| old.servers.contains_key(before)) {
-        info!(version = version.0, server = name, %id, %before, %at, "server back with a new id");
+        info!(version = version.0, server = name, %id, previous_id = %before, addr = %at, "server rejoined with a new id");
         return;
     }
-    info!(version = version.0, server = name, %id, %at, ?role, ?registration, "server joined");
+    info!(version = version.0, server = name, %id, addr = %at, ?role, ?registration, "server joined");
 }
 
 fn changed(version: ConfigVersion, before: &Server, now: &Server) {
@@ -211,20 +215,22 @@ fn changed(version: ConfigVersion, before: &Server, now: &Server) {
         (ServerStatus::Online, ServerStatus::Away) => {
             warn!(version, server, "server is AWAY; it remains a member");
         }
-        (ServerStatus::Away, ServerStatus::Online) => info!(version, server, "server is back"),
+        (ServerStatus::Away, ServerStatus::Online) => {
+            info!(version, server, "server is back online")
+        }
         _ => {}
     }
     if before.name != now.name {
-        info!(version, server, before = before.name, "server renamed");
+        info!(version, server, previous_name = before.name, "server renamed");
     }
     if before.role != now.role {
-        info!(version, server, role = ?now.role, "server has a new role");
+        info!(version, server, role = ?now.role, "server role changed");
     }
     if before.registration != now.registration {
-        info!(version, server, registration = ?now.registration, "server is registered anew");
+        info!(version, server, registration = ?now.registration, "server registration changed");
     }
     if before.addresses != now.addresses {
-        info!(version, server, at = %now.addresses.node, "server has new addresses");
+        info!(version, server, addr = %now.addresses.node, "server addresses changed");
     }
 }
 
@@ -239,15 +245,15 @@ fn databases_and_clusters(old: &Configuration, new: &Configuration) {
     for (other, state) in &new.absorbed {
         match (old.absorbed.get(other), state) {
             (None, Absorption::Offered) => {
-                info!(version, %other, "another cluster of this group was found: offered to take it in");
+                info!(version, %other, "found another cluster of this group; offered to merge it into this one");
             }
             (Some(Absorption::Offered) | None, Absorption::Done) => {
-                info!(version, %other, "another cluster of this group has dissolved into this one");
+                info!(version, %other, "another cluster merged into this one");
             }
             _ => {}
         }
     }
     if let (None, Some(dissolved)) = (&old.dissolved_into, &new.dissolved_into) {
-        warn!(version, into = %dissolved.into, "this cluster has dissolved into another of its group");
+        warn!(version, into = %dissolved.into, "this cluster dissolved into another cluster of its group");
     }
 }

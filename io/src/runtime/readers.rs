@@ -1,8 +1,8 @@
-//! The queries of a copy.
+//! The threads that run read-only queries on a copy.
 //!
-//! One thread answers them, one after the other: for short ones that is quickest. Behind a long one the others
-//! would wait, so there are helpers while there is more to do: each takes what has waited for a while, and ends
-//! when nothing has for longer.
+//! One thread runs the queries in sequence, which is fastest for short ones. So that a slow query
+//! does not block the others, helper threads are spawned when queries queue up. A helper takes only
+//! queries that have waited for a few milliseconds, and exits when it has been idle for a while.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,24 +24,24 @@ use super::engines::{Answered, IDLE};
 use super::mailbox::{Helper, Receiver, Sender, mailbox};
 use crate::engine::{SqliteReader, empty_wal, look_through, without_panic};
 
-/// So many queries of one copy run at the same time, on machines that have the processors for it.
+/// Maximum number of concurrent queries on one copy.
 const AT_ONCE_MAX: usize = 4;
-/// What has waited for so long a helper takes, and so often it looks.
+/// A helper takes a query that has waited this long. This is also its polling interval.
 const WAITED: Duration = Duration::from_millis(5);
-/// A helper that finds nothing to do so many times in a row ends.
+/// A helper exits after this many consecutive polls without work.
 const LOOKS: u32 = 60;
-/// So long it is left alone after that was in vain.
+/// Backoff after a failed attempt to truncate the WAL.
 const AGAIN: Duration = Duration::from_secs(60);
-/// So long a query at which a copy seems to be damaged may have it looked through.
+/// Time limit of the integrity check that runs when a query reports corruption.
 const LOOKS_THROUGH_MS: u64 = 60_000;
-/// How long those who read are waited for: none may take longer.
+/// How long WAL truncation waits for running queries. This exceeds the time limit of a query.
 const LONGEST: Duration = Duration::from_secs(11);
 
-/// A query on its way to a thread.
+/// A queued query.
 pub(super) struct Query {
-    /// The epoch of the copy in which it was asked.
+    /// The copy's epoch at the time of the request.
     pub(super) epoch: u64,
-    /// The live copy.
+    /// The path of the live copy.
     pub(super) path: PathBuf,
     pub(super) id: RequestId,
     pub(super) transaction: Transaction,
@@ -57,48 +57,50 @@ enum Reading {
     /// Closes a snapshot's connection, so that the node's thread does not have to.
     Release(SnapshotSlot),
     Query(Query, Instant),
-    /// The copy is opened again: the file may be another one, or have to be recovered, which SQLite does only
-    /// while nobody else has it open.
+    /// Closes the connection because the copy is being reopened. The file may have been replaced,
+    /// or may need recovery, which SQLite performs only when no other connection is open.
     Close,
 }
 
-/// A copy that is open for reading.
+/// An open read-only connection.
 struct Open {
-    /// Since when. The file of a later epoch may be another one.
+    /// The epoch in which it was opened. A later epoch may use a different file.
     epoch: u64,
     reader: SqliteReader,
 }
 
-/// Who answers the queries of one copy.
+/// The reader threads of one copy.
 pub(super) struct Readers {
     desk: Desk,
     queue: Sender<Reading>,
-    /// Those that may still run.
+    /// The threads that may still be running.
     threads: Vec<JoinHandle<()>>,
 }
 
-/// What all threads of a copy share.
+/// State shared by the reader threads of one copy.
 #[derive(Clone)]
 struct Desk {
     log: LogId,
     answers: UnboundedSender<Answered>,
-    /// Queries that are not answered.
+    /// The number of queries that are queued or running.
     open: Arc<AtomicUsize>,
     helpers: Arc<AtomicUsize>,
-    /// What runs is stopped: nobody is told.
+    /// Set when the copy is closing, which interrupts running queries.
     closing: Arc<AtomicBool>,
-    /// The WAL is far too long: nobody begins to read before it is emptied.
+    /// Set when the WAL has grown too large. No query starts until truncation has been attempted.
     overgrown: Arc<AtomicBool>,
-    /// When that was tried in vain, last.
+    /// When truncation last failed. The lock also serializes truncation attempts.
     emptying: Arc<Mutex<Option<Instant>>>,
-    /// How many read.
+    /// The number of running queries.
     reading: Arc<AtomicUsize>,
     snapshots: Arc<Mutex<BTreeMap<SnapshotKey, SnapshotSlot>>>,
 }
 
 impl Readers {
+    /// Starts the first reader thread.
+    ///
     /// # Errors
-    /// The system gives no thread.
+    /// The thread could not be spawned.
     pub(super) fn start(
         log: LogId,
         closing: Arc<AtomicBool>,
@@ -117,12 +119,12 @@ impl Readers {
             snapshots: Arc::default(),
         };
         let at = desk.clone();
-        let name = format!("shard {} reads", log.0);
+        let name = format!("shard-{}-read", log.0);
         let first = Builder::new().name(name).spawn(move || at.read(queries))?;
         Ok(Self { desk, queue, threads: vec![first] })
     }
 
-    /// To be set when the WAL is far too long.
+    /// Returns the flag that the writer sets when the WAL has grown too large.
     pub(super) fn overgrown(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.desk.overgrown)
     }
@@ -134,11 +136,11 @@ impl Readers {
         if open > at_work && at_work < AT_ONCE_MAX {
             self.threads.retain(|thread| !thread.is_finished());
             let (desk, queue) = (self.desk.clone(), self.queue.helper());
-            let name = format!("shard {} reads too", desk.log.0);
+            let name = format!("shard-{}-helper", desk.log.0);
             desk.helpers.fetch_add(1, Ordering::Relaxed);
             match Builder::new().name(name).spawn(move || desk.help(&queue)) {
                 Ok(thread) => self.threads.push(thread),
-                // Then there is one less.
+                // Continue without this helper.
                 Err(_) => _ = self.desk.helpers.fetch_sub(1, Ordering::Relaxed),
             }
         }
@@ -156,12 +158,12 @@ impl Readers {
         }
     }
 
-    /// Has the file closed before anything else is asked of it.
+    /// Closes the connection before any later query runs.
     pub(super) fn close(&self) {
         self.queue.send(Reading::Close);
     }
 
-    /// Its threads, which end now.
+    /// Closes the mailbox and returns the threads, which then exit.
     pub(super) fn end(self) -> Vec<JoinHandle<()>> {
         self.threads
     }
@@ -179,7 +181,8 @@ impl Desk {
         }
     }
 
-    /// Helps out. Nothing stays open in between: whoever opens the copy again could not wait for it.
+    /// The body of a helper thread. It closes its connection between bursts, because reopening the
+    /// copy cannot wait for helpers.
     fn help(&self, queue: &Helper<Reading>) {
         let has_waited = |next: &Reading| match next {
             Reading::Query(_, asked) => asked.elapsed() >= WAITED,
@@ -200,14 +203,15 @@ impl Desk {
         self.helpers.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Once nobody reads any more, empties the WAL; those who come meanwhile wait.
+    /// Waits for running queries to finish and truncates the WAL. New queries block in the
+    /// meantime.
     fn empty_wal(&self, path: &Path) {
         let mut in_vain = self.emptying.lock().unwrap_or_else(PoisonError::into_inner);
         if !self.overgrown.load(Ordering::SeqCst) {
             return;
         }
         let began = Instant::now();
-        // Somebody else may read it for long: a hash, or a backup.
+        // Back off after a failure, because a hash or a backup may hold a long read transaction.
         if in_vain.is_none_or(|last| began.duration_since(last) >= AGAIN) {
             while self.reading.load(Ordering::SeqCst) > 0 && began.elapsed() < LONGEST {
                 std::thread::sleep(WAITED);
@@ -218,16 +222,17 @@ impl Desk {
                 *lock(&slot.0) = None;
             }
             let emptied = empty_wal(path).unwrap_or_else(|fault| {
-                warn!(log = self.log.0, %fault, "the WAL of a database grows on");
+                warn!(log = self.log.0, %fault, "cannot truncate the WAL");
                 false
             });
             *in_vain = (!emptied).then(Instant::now);
         }
-        // If it is still too long, the next sync says so again.
+        // If the WAL is still too large, the next sync sets the flag again.
         self.overgrown.store(false, Ordering::SeqCst);
     }
 
-    /// Answers a query, by the copy as it is `open` or by opening it; it stays open if nothing failed.
+    /// Runs a query and sends its response. Reuses the connection `open` if it is current, and
+    /// returns the connection for reuse unless it failed.
     fn answer(&self, query: Query, mut open: Option<Open>) -> Option<Open> {
         let Query { epoch, path, id, transaction, snapshot } = query;
         self.reading.fetch_add(1, Ordering::SeqCst);
@@ -249,7 +254,8 @@ impl Desk {
             }
             let result = without_panic(|| reader.query(&transaction, &SqlLimits::default()));
             if let Err(Fault::Corrupt(said)) = &result {
-                // A full-text index says so too when it cannot compile a statement of its own.
+                // A full-text index also reports corruption when it cannot prepare an internal
+                // statement.
                 return not_damaged(&path, &self.closing, said);
             }
             let result = result?;
@@ -258,7 +264,7 @@ impl Desk {
         });
         self.reading.fetch_sub(1, Ordering::SeqCst);
         self.open.fetch_sub(1, Ordering::Relaxed);
-        // Whoever asked may be gone with the node.
+        // The receiver is gone if the node has stopped.
         let _ = self.answers.send((self.log, epoch, Answer::Queried(id, result)));
         open
     }
@@ -268,7 +274,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What to tell whoever has sent a query at which SQLite takes the copy at `path` for damaged, unless it is.
+/// Runs an integrity check after SQLite reported corruption on a query. Returns a fault if the copy
+/// is corrupt, and otherwise an SQL error for the client.
 fn not_damaged(
     path: &Path,
     closing: &Arc<AtomicBool>,
@@ -276,9 +283,9 @@ fn not_damaged(
 ) -> Result<(Position, Outcome), Fault> {
     let at = look_through(path, closing, LOOKS_THROUGH_MS).map_err(|fault| match fault {
         Fault::Corrupt(_) => Fault::Corrupt(said.to_owned()),
-        other => Fault::Io(format!("{said}. Whether it is could not be found out: {other}")),
+        other => Fault::Io(format!("{said}; the integrity check could not be completed: {other}")),
     })?;
-    let message = format!("{said}, though the database is sound");
+    let message = format!("{said}, but an integrity check found no corruption");
     let error = SqlError { kind: SqlErrorKind::Engine, code: 0, message, statement: 0 };
     Ok((at, Err(error)))
 }

@@ -1,4 +1,5 @@
-//! How often the refusal of one host is said: a stranger knocks every second, from ever new ports.
+//! Rate-limits log lines about rejected peers. A misconfigured node reconnects every second from a
+//! new port, so the limit is per IP address.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -6,19 +7,20 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Between two log lines about one host.
+/// Minimum interval between log lines about one host.
 const AGAIN: Duration = Duration::from_secs(60);
-/// How many hosts are remembered; while so many are, further ones are not logged.
+/// Maximum number of hosts tracked. While the table is full, further hosts are not logged.
 const HOSTS_MAX: usize = 64;
 
-/// Remembers which hosts were logged of late, and how often they came since.
+/// Tracks when each host was last logged and how many rejections were suppressed since.
 #[derive(Debug, Default)]
 pub(super) struct Refusals {
     hosts: BTreeMap<IpAddr, (Instant, u32)>,
 }
 
 impl Refusals {
-    /// Whether to log that `host` was refused, and then how many refusals before went unlogged.
+    /// Records a rejection of `host`. Returns the number of suppressed rejections if this one
+    /// should be logged, and `None` otherwise.
     pub(super) fn due(&mut self, host: IpAddr, now: Instant) -> Option<u32> {
         let recent = |said: Instant| now.duration_since(said) < AGAIN;
         let not_logged = match self.hosts.get_mut(&host) {
@@ -45,18 +47,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_that_knocks_all_the_time_is_logged_once_a_minute_with_a_count() {
+    fn repeated_rejections_are_logged_once_a_minute_with_a_count() {
         let (mut refusals, begin) = (Refusals::default(), Instant::now());
         let host = IpAddr::from([10, 0, 0, 7]);
         let logged: Vec<(u64, u32)> = (0..180)
             .filter_map(|s| Some((s, refusals.due(host, begin + Duration::from_secs(s))?)))
             .collect();
         assert_eq!(logged, [(0, 0), (60, 59), (120, 59)]);
-        assert_eq!(refusals.due(IpAddr::from([10, 0, 0, 8]), begin), Some(0), "others are heard");
+        assert_eq!(
+            refusals.due(IpAddr::from([10, 0, 0, 8]), begin),
+            Some(0),
+            "other hosts are still logged"
+        );
     }
 
     #[test]
-    fn ever_new_hosts_are_bounded_and_forgotten() {
+    fn tracked_hosts_are_bounded_and_expire() {
         let (mut refusals, begin) = (Refusals::default(), Instant::now());
         let host = |n: u32| IpAddr::from(n.to_be_bytes());
         let logged = (0..10_000).filter(|n| refusals.due(host(*n), begin).is_some()).count();

@@ -1,7 +1,8 @@
-//! A copy for somebody at this node, part by part.
+//! Streams a snapshot of a copy to a local caller, such as a backup request.
 //!
-//! It is read where it lies, as for another server, by a thread of its own: that costs no second file as a rule, and
-//! the thread of the node neither waits for the disk nor frees what was written for a large one.
+//! As in a transfer to another server, a dedicated thread reads the copy in place. This usually
+//! needs no temporary file, and keeps disk reads and the cleanup of large files off the node's
+//! thread.
 
 use std::time::Duration;
 
@@ -13,14 +14,15 @@ use tokio::sync::mpsc::{Receiver, Sender, channel};
 
 use crate::copies::Given;
 
-/// So much is read at a time.
+/// The size of one chunk.
 const PART_BYTES: u32 = 256 * 1024;
-/// So many parts wait for whoever takes them.
+/// The number of chunks buffered for the consumer.
 const PARTS_MAX: usize = 16;
-/// Between two looks whether he has taken one.
+/// Polling interval while the buffer is full.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// What a copy was at one position. Its writer goes on; the reading ends when this is dropped.
+/// A consistent snapshot of a copy, read chunk by chunk. Writes to the copy continue. Dropping the
+/// snapshot stops the reader thread.
 #[derive(Debug)]
 pub struct Snapshot {
     at: Position,
@@ -29,34 +31,34 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// One of `given`, and how its parts are sent.
+    /// Creates the snapshot for `given`, and the sender for its chunks.
     pub(super) fn of(given: &Given) -> (Self, Sender<Result<Bytes, Fault>>) {
         let (sender, parts) = channel(PARTS_MAX);
         (Self { at: given.position(), bytes: given.bytes(), parts }, sender)
     }
 
-    /// What it holds.
+    /// Returns the log position that the snapshot reflects.
     #[must_use]
     pub fn position(&self) -> Position {
         self.at
     }
 
-    /// How long it is.
+    /// Returns the size in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The next part of it; `None` when all have come. Nothing comes after a fault.
+    /// Returns the next chunk, or `None` at the end. No chunks follow an error.
     pub async fn next(&mut self) -> Option<Result<Bytes, Fault>> {
         self.parts.recv().await
     }
 }
 
-/// Sends all parts of `given`, unless nobody wants them any more.
+/// Sends all chunks of `given`, stopping early if the consumer is gone.
 pub(super) fn hand_out(mut given: Given, parts: &Sender<Result<Bytes, Fault>>) {
     if let Err(fault) = try_hand_out(&mut given, parts) {
-        // He may have gone.
+        // The consumer may be gone.
         let _ = parts.blocking_send(Err(fault));
     }
 }
@@ -79,7 +81,11 @@ fn try_hand_out(given: &mut Given, parts: &Sender<Result<Bytes, Fault>>) -> Resu
         let len = left.min(PART_BYTES);
         match given.read(at, len, None, false)? {
             (_, ChunkData::Plain(part)) => place.send(Ok(part)),
-            _ => return Err(Fault::Io("a part was read in another form".into())),
+            _ => {
+                return Err(Fault::Io(
+                    "internal error: snapshot chunk has an unexpected encoding".into(),
+                ));
+            }
         }
         at += u64::from(len);
     }

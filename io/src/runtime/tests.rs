@@ -1,4 +1,4 @@
-//! Runtimes with real sockets on the loopback address, real directories and the real clock.
+//! Tests of the runtime with real loopback sockets, directories and time.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -39,7 +39,7 @@ struct Running {
 }
 
 fn start(setup: Setup, dir: DataDir) -> Running {
-    let runtime = Runtime::open(setup, dir).expect("it opens");
+    let runtime = Runtime::open(setup, dir).expect("the runtime opens");
     let address = runtime.address();
     let (handle, mut inbox) = channel();
     let task = tokio::spawn(async move {
@@ -53,7 +53,7 @@ fn start(setup: Setup, dir: DataDir) -> Running {
 async fn until(handle: &Handle, what: &str, test: impl Fn(&Status) -> bool) -> Status {
     let waiting = async {
         loop {
-            let status = handle.status().await.expect("it runs");
+            let status = handle.status().await.expect("the node is running");
             if test(&status) {
                 return status;
             }
@@ -64,16 +64,20 @@ async fn until(handle: &Handle, what: &str, test: impl Fn(&Status) -> bool) -> S
 }
 
 #[tokio::test]
-async fn a_node_alone_founds_answers_and_gives_its_directory_back_locked() {
+async fn single_node_bootstraps_serves_and_returns_its_locked_directory() {
     let scratch = TempDir::new().unwrap();
     let dir = DataDir::lock(scratch.path()).unwrap();
     let node = start(setup(vec![]), dir);
-    let status = until(&node.handle, "it decides alone", |s| {
+    let status = until(&node.handle, "the node becomes coordinator", |s| {
         s.state == State::Member && s.coordinator == Some(s.node)
     })
     .await;
     let server = status.configuration.and_then(|c| c.servers.get(&status.node).cloned());
-    assert_eq!(server.map(|s| s.addresses.node), Some(node.address), "the bound port is told");
+    assert_eq!(
+        server.map(|s| s.addresses.node),
+        Some(node.address),
+        "the bound port is advertised"
+    );
     let layout = node.handle.layout();
     assert_eq!(layout.coordinator, Some(status.node));
     assert_eq!(layout.configuration.map(|c| c.version), Some(ConfigVersion(1)));
@@ -82,28 +86,28 @@ async fn a_node_alone_founds_answers_and_gives_its_directory_back_locked() {
     let reply = timeout(LIMIT, node.handle.command(unknown)).await.unwrap().unwrap();
     assert!(matches!(reply, Reply::Failed(CommandError::Refused(_))), "{reply:?}");
 
-    // The answer may get lost in the end; the end itself does not.
+    // The reply may be lost during shutdown, but the node still stops.
     let _ = node.handle.command(Command::Stop).await;
     let ended = timeout(LIMIT, node.task).await.unwrap().unwrap();
     assert_eq!(node.handle.stopped().await, Some(ended.reason));
-    assert!(node.handle.status().await.is_err(), "nobody is there any more");
+    assert!(node.handle.status().await.is_err(), "the node has stopped");
     let other = DataDir::lock(scratch.path());
     assert!(matches!(other, Err(StoreError::Locked { .. })), "{other:?}");
     drop(ended.dir);
-    DataDir::lock(scratch.path()).expect("free once it is let go");
+    DataDir::lock(scratch.path()).expect("the lock is released on drop");
 }
 
 #[tokio::test]
-async fn two_nodes_meet_by_the_member_list_and_the_one_that_stops_is_missed_by_the_other() {
+async fn second_node_joins_by_member_list_and_is_marked_away_when_it_stops() {
     let scratch = [TempDir::new().unwrap(), TempDir::new().unwrap()];
     let first = start(setup(vec![]), DataDir::lock(scratch[0].path()).unwrap());
-    until(&first.handle, "the first founds", |s| s.state == State::Member).await;
+    until(&first.handle, "the first node bootstraps", |s| s.state == State::Member).await;
     let mut changes = first.handle.changes();
     let listed = setup(vec![first.address]);
     let second = start(listed, DataDir::lock(scratch[1].path()).unwrap());
     let both = |s: &Status| s.configuration.as_ref().is_some_and(|c| c.servers.len() == 2);
-    let joined = until(&second.handle, "the second is let in", both).await;
-    until(&first.handle, "the first knows it", both).await;
+    let joined = until(&second.handle, "the second node joins", both).await;
+    until(&first.handle, "the first node sees the second", both).await;
     let told = timeout(LIMIT, async {
         loop {
             let layout = changes.recv().await.unwrap();
@@ -112,12 +116,12 @@ async fn two_nodes_meet_by_the_member_list_and_the_one_that_stops_is_missed_by_t
             }
         }
     });
-    told.await.expect("whoever listens is told");
+    told.await.expect("subscribers are notified");
 
     let _ = second.handle.command(Command::Stop).await;
     let ended = timeout(LIMIT, second.task).await.unwrap().unwrap();
     assert_eq!(ended.reason, StopReason::Left);
-    until(&first.handle, "the first hears of it at once", |s| {
+    until(&first.handle, "the first node marks the second as away", |s| {
         use quorate_core::configuration::ServerStatus::Away;
         let server = s.configuration.as_ref().and_then(|c| c.servers.get(&joined.node));
         server.is_some_and(|s| s.status == Away)
@@ -132,13 +136,13 @@ fn sql(kind: SqlKind, text: &str) -> SqlRequest {
     SqlRequest { database, shard: None, transaction, kind, timeout: LIMIT }
 }
 
-/// A node alone, with a table in the database `demo`.
+/// Starts a single node with a table in the database `demo`.
 async fn with_table() -> (TempDir, Running) {
     let scratch = TempDir::new().unwrap();
     let mut setup = setup(vec![]);
     setup.node.shards = Some(ShardLimits::default());
     let node = start(setup, DataDir::lock(scratch.path()).unwrap());
-    until(&node.handle, "it decides alone", |s| s.coordinator == Some(s.node)).await;
+    until(&node.handle, "the node becomes coordinator", |s| s.coordinator == Some(s.node)).await;
     let create = ConfigCommand::create_database("demo", DatabaseId(7));
     let reply = node.handle.command(Command::Change(create)).await.unwrap();
     assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
@@ -147,16 +151,16 @@ async fn with_table() -> (TempDir, Running) {
     (scratch, node)
 }
 
-/// Until it is undone, nobody else writes.
+/// An unclaimed transaction blocks all other writes until it is rolled back.
 #[tokio::test]
-async fn a_transaction_that_is_begun_for_somebody_who_has_gone_is_undone_at_once() {
+async fn unclaimed_transaction_is_rolled_back_immediately() {
     let (_scratch, node) = with_table().await;
     let begin = || sql(SqlKind::Begin, "SELECT 1");
     let begin = || SqlRequest { transaction: Transaction::default(), ..begin() };
     let first = node.handle.sql(begin()).await.unwrap().reply;
     let quorate_core::shard::Reply::Began { transaction } = first else { panic!("{first:?}") };
     for _ in 0..5 {
-        // They wait behind the first, and give up.
+        // These wait behind the first transaction until their callers time out.
         assert!(timeout(Duration::from_millis(20), node.handle.sql(begin())).await.is_err());
     }
     let began = Instant::now();
@@ -170,7 +174,7 @@ async fn a_transaction_that_is_begun_for_somebody_who_has_gone_is_undone_at_once
 }
 
 #[tokio::test]
-async fn a_database_that_is_dropped_during_a_long_statement_holds_up_nobody() {
+async fn dropping_a_database_interrupts_long_statements() {
     let (scratch, node) = with_table().await;
     let endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) \
                    SELECT count(*) FROM n";
@@ -186,14 +190,14 @@ async fn a_database_that_is_dropped_during_a_long_statement_holds_up_nobody() {
     assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
     node.handle.status().await.unwrap();
     assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
-    // Its files go when nobody uses them any more.
+    // The files are archived once the engine threads have exited.
     let (shards, backups) = (scratch.path().join("shards"), "backup/databases/demo");
     let put_away = async {
         while std::fs::read_dir(&shards).unwrap().next().is_some() {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(5), put_away).await.expect("they are put away");
+    timeout(Duration::from_secs(5), put_away).await.expect("the files are archived");
     assert_eq!(std::fs::read_dir(scratch.path().join(backups)).unwrap().count(), 1);
     let _ = node.handle.command(Command::Stop).await;
     timeout(LIMIT, node.task).await.unwrap().unwrap();

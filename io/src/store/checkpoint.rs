@@ -1,9 +1,9 @@
-//! A checkpoint: the state as frames at the head of a segment, but for the entries that stay where
-//! they are.
+//! Checkpoints, which reclaim disk space.
 //!
-//! A segment of which little is live goes: what is live in it is *carried over* into the checkpoint.
-//! The others are kept, and named by it. So what a checkpoint costs is bounded by what it frees and by
-//! [`Options::carry_bytes_max`], however much the logs retain.
+//! A checkpoint writes the store's state as the first frames of a new segment. Mostly dead segments
+//! are then removed, and their live entries are *carried over* into the checkpoint. All other
+//! segments are retained and listed in it. The cost of a checkpoint is therefore bounded by the
+//! space it frees and by [`Options::carry_bytes_max`], regardless of how much the logs hold.
 
 use quorate_core::{LogId, StorageOp};
 
@@ -12,25 +12,28 @@ use super::error::StoreError;
 use super::item::{Batch, Checkpoint, Kept, decode_entry, decode_snapshot};
 use super::shared::Shared;
 
-/// A frame of a checkpoint is written when it has grown to this.
+/// A checkpoint starts a new frame once the current one reaches this size.
 const FRAME_BYTES: usize = 4 * 1024 * 1024;
 
-/// A checkpoint to be.
+/// A planned checkpoint.
 #[derive(Default)]
 pub(super) struct Plan {
-    /// The segments that are needed no more once it is written.
+    /// The segments that become obsolete once the checkpoint is durable.
     pub(super) gone: Vec<u64>,
-    /// Those that are.
+    /// The segments that remain needed.
     kept: Vec<Kept>,
-    /// What is carried over from those that go.
+    /// The live entries of the obsolete segments.
     carried: Vec<Batch>,
     /// The snapshots of all logs.
     snapshots: Vec<Batch>,
 }
 
-/// Whether a checkpoint pays, and what it is to do: it may write at most a quarter of what it
-/// frees. A segment that shows damage must go with it: what heals that is not said again by a
-/// checkpoint. What is not healed is noted in the new segment.
+/// Plans a checkpoint, or returns `None` if it would free too little or write more than a quarter
+/// of what it frees.
+///
+/// A corrupt segment must be removed by the checkpoint. The checkpoint does not repeat the log drop
+/// that repaired the corruption, so a retained corrupt segment would mark the log as corrupt again.
+/// Unrepaired corruption is recorded in the new segment.
 pub(super) fn plan(shared: &Shared, options: &Options) -> Option<Plan> {
     let live = shared.state.live_bytes();
     let mut little: Vec<(bool, u64, u64, u64)> = shared
@@ -41,7 +44,8 @@ pub(super) fn plan(shared: &Shared, options: &Options) -> Option<Plan> {
         })
         .filter(|(sound, live, _, size)| !sound || *live <= size / 4)
         .collect();
-    // Those that must go come first. What they cost is paid by the others, however many it takes.
+    // Corrupt segments sort first and are exempt from the carry limit, but count towards the total
+    // cost.
     little.sort_unstable();
     let mut cost = 0;
     little.retain(|(sound, live, ..)| {
@@ -57,9 +61,9 @@ pub(super) fn plan(shared: &Shared, options: &Options) -> Option<Plan> {
     let mut plan = Plan::default();
     match snapshots(shared) {
         Ok(snapshots) => plan.snapshots = snapshots,
-        // The next one of that log takes its place. Until then all segments stay.
+        // Keep all segments until a newer snapshot of that log replaces the unreadable one.
         Err(error) => {
-            tracing::error!(%error, "no room can be made in the log");
+            tracing::error!(%error, "cannot read a Raft snapshot; log store checkpoint skipped");
             return None;
         }
     }
@@ -69,9 +73,9 @@ pub(super) fn plan(shared: &Shared, options: &Options) -> Option<Plan> {
                 plan.carried.extend(batches);
                 plan.gone.push(number);
             }
-            // It stays where it is, for whoever asks for it to find out.
+            // Retain the segment, so that a later read of the entry reports the error.
             Err(error) => {
-                tracing::error!(%error, "an old log segment is kept");
+                tracing::error!(%error, "cannot read live entries of an old log segment; keeping it");
                 if !sound {
                     return None;
                 }
@@ -86,7 +90,7 @@ pub(super) fn plan(shared: &Shared, options: &Options) -> Option<Plan> {
     (!plan.gone.is_empty()).then_some(plan)
 }
 
-/// What is live in a segment, each item checked again on the way.
+/// Reads the live entries of a segment into batches, verifying each checksum.
 fn carry(shared: &Shared, segment: u64) -> Result<Vec<Batch>, StoreError> {
     let mut batches = Vec::new();
     let mut batch = Batch::default();
@@ -106,7 +110,7 @@ fn carry(shared: &Shared, segment: u64) -> Result<Vec<Batch>, StoreError> {
     Ok(batches)
 }
 
-/// Writes the state as batches, in an order in which they rebuild it.
+/// Emits the checkpoint as batches whose replay rebuilds the state.
 pub(super) fn write(
     shared: &Shared,
     plan: &Plan,
@@ -114,13 +118,14 @@ pub(super) fn write(
 ) -> Result<(), StoreError> {
     let state = &shared.state;
     let mut batch = Batch::default();
-    // Behind a gap nothing counts: into it the segments that stay would put what was revoked.
+    // Ignore entries after a gap. Otherwise the retained segments could fill the gap with truncated
+    // entries.
     let logs = state.logs.iter().map(|(log, held)| {
         let base = held.snapshot.map(|(index, _)| index).unwrap_or_default();
         (*log, held.entries.last_after(base))
     });
     let checkpoint = Checkpoint { kept: plan.kept.clone(), logs: logs.collect() };
-    // Far below the bound: some bytes for each segment and each log.
+    // Cannot exceed the batch limit: it takes a few bytes per segment and log.
     batch.push_checkpoint(checkpoint).unwrap_or_default();
     batch.extend(&Batch::encode(&small(shared)).unwrap_or_default());
     for snapshot in &plan.snapshots {
@@ -133,7 +138,7 @@ pub(super) fn write(
     plan.carried.iter().filter(|batch| !batch.changes.is_empty()).try_for_each(frame)
 }
 
-/// The snapshot of each log that has one, read back.
+/// Reads back the snapshot of each log that has one.
 fn snapshots(shared: &Shared) -> Result<Vec<Batch>, StoreError> {
     let mut batches = Vec::new();
     for (log, held) in &shared.state.logs {
@@ -141,7 +146,7 @@ fn snapshots(shared: &Shared) -> Result<Vec<Batch>, StoreError> {
         let found = decode_snapshot(&shared.item(place)?);
         let found = found.filter(|(of, snapshot)| of == log && snapshot.index == index);
         let (log, snapshot) = found.ok_or_else(|| shared.unreadable(*log, index, place))?;
-        // It may have been a reset; the entries that stay where they are must outlive it here.
+        // Clear `reset`: replaying it here would discard the entries in the retained segments.
         let op = StorageOp::Snapshot { log, snapshot, reset: false };
         batches.push(Batch::encode(&[op]).unwrap_or_default());
     }

@@ -1,4 +1,5 @@
-//! The data directory: its lock, its format, whose it is, and moving its contents aside.
+//! The data directory: its lock, its format file, the node that owns it, and archiving its
+//! contents.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{ErrorKind, Read, Write};
@@ -18,68 +19,71 @@ use super::{Completion, Options, Reader, Store};
 
 const LOCK: &str = "lock";
 const FORMAT: &str = "FORMAT";
-/// The form of everything in a directory, as its FORMAT says. Since the second one a start says what its
-/// release speaks.
+/// The format version of the data directory, stored in FORMAT. Since version 2, each incarnation
+/// records the protocol versions that its release supports.
 pub(super) const VERSION: &str = "quorate 2";
 pub(crate) const LOG: &str = "log";
 const BACKUP: &str = "backup";
-/// In [`BACKUP`]; where that lies on another file system, in the directory itself: nothing is copied. So it is also
-/// in what is a mount point of its own there.
+/// The archive directory, normally inside [`BACKUP`]. Archiving only renames, so if that is on
+/// another file system, the archive is created in the data directory itself. A subdirectory that is
+/// a mount point gets its own.
 const CLUSTERS: &str = "clusters";
-/// The system's own on a disk of its own. Nobody but root may move it.
+/// Exists if the directory is the root of a file system. Only root can move it.
 const LOST_AND_FOUND: &str = "lost+found";
-/// Names the place that the contents are being moved to; there only while they are.
+/// Marker file that holds the archive's name while archiving is in progress.
 const MOVING: &str = "MOVING";
-/// Says what the next node in this directory is to know of the one before; there from before the contents
-/// are moved until a new node has been made that knows it.
+/// Marker file with the [`Follows`] record for the next node. It exists from before archiving
+/// starts until the new node has stored the record in its identity.
 const FOLLOWS: &str = "FOLLOWS";
-/// Of this process, whichever node it is: where SQLite puts temporary files if the system offers no place.
+/// SQLite's temporary directory if the system has none. It belongs to the process, so it is not
+/// archived with the node.
 pub(crate) const TEMP: &str = "tmp";
 const UNFINISHED: &str = ".tmp";
 
-/// A data directory that this process has locked. Dropping it lets go of the lock.
+/// A data directory that this process has locked. Dropping it releases the lock.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
     _lock: File,
 }
 
-/// What a node is to know of the one that was in its directory before.
+/// Information that a new node inherits from the previous node of its data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Follows {
-    /// The node before.
+    /// The previous node's id.
     pub was: NodeId,
-    /// What it was called.
+    /// The previous node's name.
     pub name: String,
-    /// The cluster that it left by a committed dissolution, if it was that.
+    /// The previous node's cluster, if it ended by a committed dissolution.
     pub from: Option<ClusterId>,
-    /// Whether the new node brings the databases of the old one.
+    /// Whether the new node imports the previous node's databases into its new cluster.
     pub brings: bool,
 }
 
-/// What a stopped node's directory holds.
+/// The contents of a stopped node's data directory.
 #[derive(Debug, Clone)]
 pub struct View {
-    /// Its state, as the node would find it.
+    /// The state that the node would recover.
     pub recovered: Recovered,
-    /// What of it is unreadable; empty in a sound directory.
+    /// The corruption found. Empty if the store is intact.
     pub findings: Vec<Finding>,
-    /// Bytes that the log store takes on the disk.
+    /// The size of the log store on disk in bytes.
     pub log_bytes: u64,
-    /// Reads the entries that `recovered` leaves out.
+    /// Reads the older entries that `recovered` omits.
     pub reader: Reader,
 }
 
 impl DataDir {
-    /// Makes the directory if it is not there (mode 0700) and locks it against other processes.
+    /// Creates the directory with mode 0700 if it does not exist, and locks it against other
+    /// processes.
     ///
     /// # Errors
-    /// [`StoreError::Locked`] if another process has it, [`StoreError::Io`] if it cannot be made.
+    /// [`StoreError::Locked`] if another process holds the lock, or [`StoreError::Io`].
     pub fn lock(path: &Path) -> Result<Self, StoreError> {
         let absent = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
         let missing = path.ancestors().take_while(absent).count();
         let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
-        made.map_err(StoreError::io("make the directory", path))?;
+        made.map_err(StoreError::io("create directory", path))?;
         let path = path.canonicalize().map_err(StoreError::io("find", path))?;
         for parent in path.ancestors().skip(1).take(missing) {
             RealFs.sync_dir(parent).map_err(StoreError::io("sync", parent))?;
@@ -89,25 +93,25 @@ impl DataDir {
         let options = options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let mut lock = options.open(&name).map_err(StoreError::io("open", &name))?;
         try_lock(&path, &lock, File::try_lock)?;
-        // For people and for the message to a second process; the lock itself is the system's.
+        // The pid is informational, for error messages. The lock itself is the OS file lock.
         let written = lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id()));
         written.map_err(StoreError::io("write", &name))?;
         Ok(Self { path, _lock: lock })
     }
 
-    /// The directory.
+    /// Returns the directory's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Opens the store; a new directory gets an identity, made durable first. `complete` hears of
-    /// every batch, in order, on the writing thread: it must be quick and must not wait.
+    /// Opens the log store. A new directory first gets a durable identity. `complete` is called for
+    /// each batch, in order, on the writer thread, and must not block.
     ///
     /// # Errors
-    /// [`StoreError::Format`], [`StoreError::WrongLog`], [`StoreError::IdentityUnreadable`] and
-    /// [`StoreError::Io`]. Damage that leaves the identity readable is no error: it is told by
-    /// [`quorate_core::RecoveredLog::damaged`] and by [`Store::findings`].
+    /// [`StoreError::Format`], [`StoreError::WrongLog`], [`StoreError::IdentityUnreadable`] or
+    /// [`StoreError::Io`]. Corruption that leaves the identity readable is not an error. It is
+    /// reported by [`quorate_core::RecoveredLog::damaged`] and [`Store::findings`].
     pub fn open(
         self,
         options: Options,
@@ -119,10 +123,10 @@ impl DataDir {
         Ok((store, recovered))
     }
 
-    /// Writes operations while no node runs, durably; the directory must hold a node.
+    /// Durably appends operations to the store of a stopped node.
     ///
     /// # Errors
-    /// As [`DataDir::open`]; [`StoreError::Absent`] if no node was ever made here.
+    /// As [`DataDir::open`], and [`StoreError::Absent`] if the directory holds no node.
     pub fn append_offline(&self, ops: &[StorageOp]) -> Result<(), StoreError> {
         let id = quorate_core::PersistId::default();
         let batch = Batch::encode(ops).map_err(|why| StoreError::BadBatch { id, why })?;
@@ -134,31 +138,32 @@ impl DataDir {
         log.seal(true)
     }
 
-    /// Moves everything but the lock and earlier backups to `backup/clusters/<time>-<id>/` in the
-    /// directory, or to `clusters/<time>-<id>/` if the backups lie on another disk, and returns that
-    /// path; `None` if there is nothing to move. Nothing is deleted. A crash on the way is finished by
-    /// the next call or the next opening.
+    /// Moves everything except the lock and earlier backups to `backup/clusters/<time>-<id>/`, or
+    /// to `clusters/<time>-<id>/` if `backup` is on another file system. Returns that path, or
+    /// `None` if there was nothing to move. Nothing is deleted.
     ///
     /// # Errors
-    /// [`StoreError::Io`]; the move may then be half done, and is finished by the next call.
+    /// [`StoreError::Io`]. After an error or a crash, the next call or the next open completes the
+    /// move.
     pub fn move_aside(&self) -> Result<Option<PathBuf>, StoreError> {
         move_aside(&RealFs, &self.path, SystemTime::now())
     }
 
-    /// Moves the contents aside and makes a new node with a new id in their place. Returns its id
-    /// and where the old contents are.
+    /// Archives the contents and creates a new node with a new id. Returns that id and the
+    /// archive's path.
     ///
     /// # Errors
     /// As [`DataDir::move_aside`] and [`DataDir::open`].
     pub fn new_identity(&self) -> Result<(NodeId, Option<PathBuf>), StoreError> {
         let aside = self.move_aside()?;
-        // Not before: what it says of databases must not be lost where the move fails.
+        // Remove the record only after archiving succeeded, because it may describe databases that
+        // are still to be imported.
         remove_note(&RealFs, &self.path)?;
         self.begin(aside)
     }
 
-    /// The same for a node whose cluster has dissolved: the new one knows what it follows, durably from
-    /// the beginning, and whenever this is interrupted.
+    /// Like [`DataDir::new_identity`], for a node whose cluster has dissolved. The new node's
+    /// identity includes `follows` from the start, even if this call is interrupted by a crash.
     ///
     /// # Errors
     /// As [`DataDir::new_identity`].
@@ -176,12 +181,12 @@ impl DataDir {
     }
 }
 
-/// Reads the directory of a stopped node; changes nothing. Of the logs of shards only the newest
-/// entries are read, as `window` says.
+/// Reads the data directory of a stopped node without modifying it. `window` limits how many of the
+/// newest entries of each shard's log are loaded.
 ///
 /// # Errors
-/// [`StoreError::Locked`] while a node runs on it, [`StoreError::Absent`] if there is none, and
-/// what [`DataDir::open`] says.
+/// [`StoreError::Locked`] if a node is running, [`StoreError::Absent`] if the directory holds no
+/// node, and the errors of [`DataDir::open`].
 pub fn read_only(dir: &Path, window: Window) -> Result<View, StoreError> {
     let name = dir.join(LOCK);
     let lock = match File::open(&name) {
@@ -207,10 +212,11 @@ pub fn read_only(dir: &Path, window: Window) -> Result<View, StoreError> {
     Ok(View { recovered, findings, log_bytes, reader })
 }
 
-/// The process that has a data directory locked; `None` if nobody has.
+/// Returns the id of the process that holds the directory's lock (0 if unknown), or `None` if it is
+/// not locked.
 ///
 /// # Errors
-/// What the system says: there may be no lock to look at.
+/// The lock file cannot be opened or tested, for example because it does not exist.
 pub fn holder(dir: &Path) -> std::io::Result<Option<u32>> {
     let mut lock = File::open(dir.join(LOCK))?;
     match lock.try_lock_shared() {
@@ -220,15 +226,15 @@ pub fn holder(dir: &Path) -> std::io::Result<Option<u32>> {
     }
 }
 
-/// What the lock's file says of who has it.
+/// Reads the process id from the lock file.
 fn written_holder(lock: &mut impl Read) -> Option<u32> {
     let mut text = String::new();
     lock.take(32).read_to_string(&mut text).ok()?;
     text.trim().parse().ok()
 }
 
-/// How long a lock is tried for. One that was let go may linger: a child process that is just being
-/// started has a copy of every open file until its program is loaded.
+/// How long to retry a contended lock. A released lock can linger briefly, because a forked child
+/// process holds all open files until it calls exec.
 const LINGERING: Duration = Duration::from_millis(200);
 
 fn try_lock(
@@ -252,7 +258,7 @@ fn try_lock(
     }
 }
 
-/// Opens the log in a data directory, or makes a new node there.
+/// Opens the log of a data directory, creating a new node if there is none.
 pub(super) fn open_log(
     fs: Arc<dyn FileSystem>,
     dir: &Path,
@@ -264,7 +270,7 @@ pub(super) fn open_log(
     let names = fs.list(dir).map_err(StoreError::io("list", dir))?;
     if !names.iter().any(|name| name == LOG) {
         check_format(dir, format, None)?;
-        fs.make_dir(&log_dir).map_err(StoreError::io("make the directory", &log_dir))?;
+        fs.make_dir(&log_dir).map_err(StoreError::io("create directory", &log_dir))?;
         fs.sync_dir(dir).map_err(StoreError::io("sync", dir))?;
     }
     let (log, findings) = match Log::open(Arc::clone(&fs), &log_dir, format, options.clone())? {
@@ -282,10 +288,10 @@ pub(super) fn open_log(
         }
     };
     if format.is_none() {
-        // Written last: whoever reads it may rely on the log being there.
+        // FORMAT is written last, so its presence guarantees that the log exists.
         write_format(&*fs, dir, log.node())?;
     }
-    // As long as the old node is there the note is still to be heeded.
+    // The record is still needed while the previous node occupies the directory.
     if read_note(&*fs, dir)?.is_some_and(|follows| follows.was != log.node()) {
         remove_note(&*fs, dir)?;
     }
@@ -301,7 +307,7 @@ fn has_node(fs: &dyn FileSystem, dir: &Path) -> Result<bool, StoreError> {
     Ok(names.iter().any(|name| name == LOG) && !names.iter().any(|name| name == MOVING))
 }
 
-/// The node that FORMAT names, `None` if there is no such file (yet).
+/// Returns the node id in FORMAT, or `None` if the file does not exist.
 fn read_format(fs: &dyn FileSystem, dir: &Path) -> Result<Option<NodeId>, StoreError> {
     let path = dir.join(FORMAT);
     let Some(text) = read_small(fs, &path)? else { return Ok(None) };
@@ -341,10 +347,11 @@ impl Follows {
     }
 }
 
-/// The note for the next node, if there is one.
+/// Reads the predecessor record, if there is one.
 fn read_note(fs: &dyn FileSystem, dir: &Path) -> Result<Option<Follows>, StoreError> {
     let Some(text) = read_small(fs, &dir.join(FOLLOWS))? else { return Ok(None) };
-    // Nobody else writes it: what cannot be read must not be passed over, databases hang on it.
+    // An unparsable record is an error: ignoring it could lose databases that are still to be
+    // imported.
     let found = text.chars().take(40).collect();
     Follows::parse(&text).map(Some).ok_or(StoreError::Format { dir: dir.join(FOLLOWS), found })
 }
@@ -358,11 +365,11 @@ fn remove_note(fs: &dyn FileSystem, dir: &Path) -> Result<(), StoreError> {
     fs.sync_dir(dir).map_err(StoreError::io("sync", dir))
 }
 
-/// Where the contents lie that were moved aside when the directory was this node's; if that happened more
-/// than once, for an older copy may have been put back, those of the last time.
+/// Returns the archive of `node`'s former contents. There can be several if an older copy of the
+/// directory was restored, in which case this returns the newest.
 ///
 /// # Errors
-/// The backups cannot be listed.
+/// The archives cannot be listed.
 pub fn put_aside(dir: &Path, node: NodeId) -> Result<Option<PathBuf>, StoreError> {
     let mut found: Vec<(String, PathBuf)> = Vec::new();
     for clusters in [dir.join(CLUSTERS), dir.join(BACKUP).join(CLUSTERS)] {
@@ -380,7 +387,7 @@ pub fn put_aside(dir: &Path, node: NodeId) -> Result<Option<PathBuf>, StoreError
     Ok(found.into_iter().map(|(_, path)| path).rfind(of))
 }
 
-/// Refuses a log that is not the one that FORMAT speaks of.
+/// Checks that the log belongs to the node named in FORMAT.
 pub(super) fn check_format(
     dir: &Path,
     format: Option<NodeId>,
@@ -394,7 +401,7 @@ pub(super) fn check_format(
     }
 }
 
-/// A small file whole; `None` if it is not there. At most 4 KiB of it.
+/// Reads up to 4 KiB of a file. Returns `None` if it does not exist.
 fn read_small(fs: &dyn FileSystem, path: &Path) -> Result<Option<String>, StoreError> {
     let file = match fs.open(path, false) {
         Ok(file) => file,
@@ -406,7 +413,7 @@ fn read_small(fs: &dyn FileSystem, path: &Path) -> Result<Option<String>, StoreE
     Ok(Some(String::from_utf8_lossy(&bytes[..read]).into_owned()))
 }
 
-/// Writes a small file so that it is there whole or not at all.
+/// Writes a small file atomically and durably.
 fn write_small(fs: &dyn FileSystem, dir: &Path, name: &str, text: &str) -> Result<(), StoreError> {
     let unfinished = dir.join(format!("{name}{UNFINISHED}"));
     let path = dir.join(name);
@@ -420,13 +427,14 @@ fn write_small(fs: &dyn FileSystem, dir: &Path, name: &str, text: &str) -> Resul
     fs.sync_dir(dir).map_err(StoreError::io("sync", dir))
 }
 
-/// What stays when the contents are moved.
+/// Whether a directory entry is excluded from archiving.
 fn stays(name: &str) -> bool {
     [LOCK, BACKUP, CLUSTERS, LOST_AND_FOUND, MOVING, FOLLOWS, TEMP].contains(&name)
 }
 
-/// First a durable note of where to, then the moves, then the note goes: a crash at any step is
-/// resumed, and a directory that is half moved is never opened as a node.
+/// Archives the directory's contents: writes a durable marker with the destination, moves the
+/// files, and removes the marker. After a crash at any step the move is resumed, so a partly moved
+/// directory is never opened as a node.
 pub(super) fn move_aside(
     fs: &dyn FileSystem,
     dir: &Path,
@@ -439,14 +447,14 @@ pub(super) fn move_aside(
     if names.iter().all(|name| stays(name) || is_cleared(fs, &dir.join(name))) {
         return Ok(None);
     }
-    // A directory whose FORMAT cannot be read is moved all the same.
+    // Archive the directory even if its FORMAT is unreadable.
     let node = read_format(fs, dir).ok().flatten();
     let id = node.map_or_else(|| "unknown".to_owned(), |node| node.short());
     let stem = format!("{}-{id}", utc(now));
     let backup = dir.join(BACKUP);
     let clusters = backup.join(CLUSTERS);
     for (made, parent) in [(&backup, dir), (&clusters, backup.as_path())] {
-        fs.make_dir(made).map_err(StoreError::io("make the directory", made))?;
+        fs.make_dir(made).map_err(StoreError::io("create directory", made))?;
         fs.sync_dir(parent).map_err(StoreError::io("sync", parent))?;
     }
     let taken = fs.list(&clusters).map_err(StoreError::io("list", &clusters))?;
@@ -460,18 +468,19 @@ pub(super) fn move_aside(
     finish_move(fs, dir)
 }
 
-/// Carries out the move that the note speaks of; `None` if there is no note.
+/// Completes the move that the marker describes. Returns `None` if there is no marker.
 fn finish_move(fs: &dyn FileSystem, dir: &Path) -> Result<Option<PathBuf>, StoreError> {
     let note = dir.join(MOVING);
     let Some(name) = read_small(fs, &note)? else { return Ok(None) };
     let backup = dir.join(BACKUP).join(CLUSTERS);
-    // The note is ours; still, no name in it may lead out of the directory.
+    // Use only the last path component, so that a tampered marker cannot point outside the
+    // directory.
     let name = name.rsplit('/').next().unwrap_or_default().to_owned();
     let name = if name.is_empty() { "unnamed".to_owned() } else { name };
     let target = match move_contents(fs, dir, &backup, &name) {
         Err(StoreError::Io { source, .. }) if source.kind() == ErrorKind::CrossesDevices => {
             let here = dir.join(CLUSTERS);
-            fs.make_dir(&here).map_err(StoreError::io("make the directory", &here))?;
+            fs.make_dir(&here).map_err(StoreError::io("create directory", &here))?;
             move_contents(fs, dir, &here, &name)?
         }
         moved => moved?,
@@ -489,7 +498,7 @@ fn move_contents(
     name: &str,
 ) -> Result<PathBuf, StoreError> {
     let target = clusters.join(name);
-    fs.make_dir(&target).map_err(StoreError::io("make the directory", &target))?;
+    fs.make_dir(&target).map_err(StoreError::io("create directory", &target))?;
     fs.sync_dir(clusters).map_err(StoreError::io("sync", clusters))?;
     for moved in fs.list(dir).map_err(StoreError::io("list", dir))? {
         if stays(&moved) {
@@ -497,7 +506,8 @@ fn move_contents(
         }
         let (from, to) = (dir.join(&moved), target.join(&moved));
         match fs.rename(&from, &to) {
-            // The second if it has been done before, and the link is there.
+            // `from` is a mount point. The error is `NotADirectory` if an earlier attempt already
+            // created the link.
             Err(e) if matches!(e.kind(), ErrorKind::ResourceBusy | ErrorKind::NotADirectory) => {
                 move_within(fs, &from, name, &to)?;
             }
@@ -508,8 +518,9 @@ fn move_contents(
     Ok(target)
 }
 
-/// A mount point can be moved nowhere, nor can anything out of it. So what it holds goes to `clusters/<name>/` in
-/// it, and at `link`, among the rest, a link leads there.
+/// Archives a mount point, which cannot be renamed and whose files cannot be renamed out of it.
+/// Moves its contents to `clusters/<name>/` inside it, and creates the symlink `link` to them in
+/// the main archive.
 fn move_within(
     fs: &dyn FileSystem,
     mount: &Path,
@@ -519,7 +530,7 @@ fn move_within(
     let clusters = mount.join(CLUSTERS);
     let target = clusters.join(name);
     for (made, parent) in [(&clusters, mount), (&target, clusters.as_path())] {
-        fs.make_dir(made).map_err(StoreError::io("make the directory", made))?;
+        fs.make_dir(made).map_err(StoreError::io("create directory", made))?;
         fs.sync_dir(parent).map_err(StoreError::io("sync", parent))?;
     }
     for moved in fs.list(mount).map_err(StoreError::io("list", mount))? {
@@ -531,16 +542,17 @@ fn move_within(
     for changed in [target.as_path(), mount] {
         fs.sync_dir(changed).map_err(StoreError::io("sync", changed))?;
     }
-    fs.link(&target, link).map_err(StoreError::io("make the link", link))
+    fs.link(&target, link).map_err(StoreError::io("create symlink", link))
 }
 
-/// Whether this is a directory with nothing in it that could be moved, as a mount point is afterwards.
+/// Whether `path` is a directory with nothing left to archive, such as a mount point after
+/// archiving.
 fn is_cleared(fs: &dyn FileSystem, path: &Path) -> bool {
     fs.list(path).is_ok_and(|names| names.iter().all(|name| stays(name)))
 }
 
-/// `20260131T235959Z`, for names that sort by time (days to dates after Hinnant,
-/// <https://howardhinnant.github.io/date_algorithms.html>).
+/// Formats a time as `20260131T235959Z`, which sorts chronologically. The date algorithm is from
+/// <https://howardhinnant.github.io/date_algorithms.html>.
 pub(crate) fn utc(now: SystemTime) -> String {
     let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let (days, rest) = (seconds / 86_400, seconds % 86_400);
@@ -558,8 +570,8 @@ pub(crate) fn utc(now: SystemTime) -> String {
     format!("{year:04}{month:02}{day:02}T{hour:02}{minute:02}{second:02}Z")
 }
 
-/// Whether a node was ever made in the directory, locked or not. One that is being moved aside may have
-/// lost its `FORMAT` already, and has the note of where to; then that of what the next one follows.
+/// Whether `dir` is a node's data directory, locked or not. During archiving FORMAT may already be
+/// gone, so the two marker files count too.
 #[must_use]
 pub fn is_data_dir(dir: &Path) -> bool {
     [FORMAT, MOVING, FOLLOWS].iter().any(|name| fs::exists(dir.join(name)).unwrap_or(false))

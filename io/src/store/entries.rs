@@ -1,5 +1,5 @@
-//! Where the entries of one log lie, in little memory: eight bytes an entry, and a little more for
-//! each stretch of entries of one term that follow each other in one segment.
+//! A compact in-memory index of where a log's entries are stored: eight bytes per entry, plus a
+//! small overhead per extent.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -9,12 +9,12 @@ use quorate_core::raft::Index;
 use super::item::Mark;
 use super::state::Place;
 
-/// Entries that follow each other, of one term and in one segment.
+/// A run of consecutive entries that have the same term and are in the same segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Stretch {
     segment: u64,
     term: Term,
-    /// Offset and length of each. Segments are far below 4 GiB.
+    /// The offset and length of each entry. Segments are much smaller than 4 GiB.
     slots: VecDeque<(u32, u32)>,
 }
 
@@ -25,10 +25,10 @@ impl Stretch {
     }
 }
 
-/// Where the entries of one log lie, by index.
+/// Maps the indexes of one log to the locations of their entries.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub(super) struct Entries {
-    /// By the index of their first entry. They do not overlap, and none is empty.
+    /// Extents by their first index. They are non-empty and do not overlap.
     stretches: BTreeMap<u64, Stretch>,
     memberships: BTreeSet<Index>,
 }
@@ -38,13 +38,13 @@ fn distance(from: u64, to: u64) -> usize {
 }
 
 impl Entries {
-    /// An entry is appended: all at and behind its index go.
+    /// Appends an entry, first removing all entries at or after its index.
     pub(super) fn append(&mut self, mark: Mark, place: Place) {
         self.truncate(mark.index);
         self.insert(mark, place);
     }
 
-    /// An entry lies at another place, or is there again; all others stay.
+    /// Sets the location of one entry without affecting the others.
     pub(super) fn set(&mut self, mark: Mark, place: Place) {
         let index = mark.index.0;
         let behind = self.cut(index + 1);
@@ -55,10 +55,10 @@ impl Entries {
         self.insert(mark, place);
     }
 
-    /// Puts an entry where none is.
+    /// Inserts an entry at an unoccupied index.
     fn insert(&mut self, mark: Mark, place: Place) {
         let Ok(offset) = u32::try_from(place.offset) else {
-            unreachable!("a segment of more than 4 GiB is never written")
+            unreachable!("segments are smaller than 4 GiB")
         };
         let index = mark.index.0;
         if mark.membership {
@@ -76,7 +76,8 @@ impl Entries {
         self.stretches.insert(index, stretch);
     }
 
-    /// Makes `index` the first of its stretch, if it is in one. Whether it is.
+    /// Splits the extent that contains `index`, so that `index` starts an extent. Returns whether
+    /// the entry exists.
     fn cut(&mut self, index: u64) -> bool {
         let Some((first, stretch)) = self.stretches.range_mut(..index).next_back() else {
             return self.stretches.contains_key(&index);
@@ -91,7 +92,7 @@ impl Entries {
         true
     }
 
-    /// Those at and behind `from` go.
+    /// Removes the entries at and after `from`.
     pub(super) fn truncate(&mut self, from: Index) {
         if self.last().is_none_or(|last| last < from) {
             return;
@@ -101,7 +102,7 @@ impl Entries {
         self.memberships.split_off(&from);
     }
 
-    /// Those up to `index` go.
+    /// Removes the entries up to and including `index`.
     pub(super) fn drop_to(&mut self, index: Index) {
         self.cut(index.0 + 1);
         self.stretches = self.stretches.split_off(&(index.0 + 1));
@@ -111,19 +112,19 @@ impl Entries {
         }
     }
 
-    /// Where the entry at `index` lies.
+    /// Returns the location of the entry at `index`.
     pub(super) fn get(&self, index: Index) -> Option<Place> {
         let (first, stretch) = self.stretches.range(..=index.0).next_back()?;
         stretch.place(distance(*first, index.0))
     }
 
-    /// The last one.
+    /// Returns the last index.
     pub(super) fn last(&self) -> Option<Index> {
         let (first, stretch) = self.stretches.last_key_value()?;
         Some(Index(first + stretch.slots.len() as u64 - 1))
     }
 
-    /// Those from `from` on, in order.
+    /// Iterates over the entries from `from` onwards.
     pub(super) fn from(&self, from: Index) -> impl Iterator<Item = (Index, Place)> + '_ {
         let first = self.stretches.range(..=from.0).next_back().map_or(from.0, |(first, _)| *first);
         let all = self.stretches.range(first..).flat_map(|(first, stretch)| {
@@ -133,7 +134,8 @@ impl Entries {
         all.skip_while(move |(index, _)| *index < from)
     }
 
-    /// The last one of those that follow `base` without a gap; `base` if there is none.
+    /// Returns the last index of the gap-free sequence that follows `base`, or `base` if there is
+    /// none.
     pub(super) fn last_after(&self, base: Index) -> Index {
         let mut next = base.next();
         for (first, stretch) in &self.stretches {
@@ -145,7 +147,7 @@ impl Entries {
         next.previous()
     }
 
-    /// The first index of each run of entries of one term, and the term.
+    /// Returns the first index and the term of each run of entries with the same term.
     pub(super) fn runs(&self) -> Vec<(Index, Term)> {
         let mut runs: Vec<(Index, Term)> = Vec::new();
         for (first, stretch) in &self.stretches {
@@ -156,19 +158,19 @@ impl Entries {
         runs
     }
 
-    /// Those that bring a membership in force.
+    /// Iterates over the indexes of membership entries.
     pub(super) fn memberships(&self) -> impl Iterator<Item = Index> + '_ {
         self.memberships.iter().copied()
     }
 
-    /// How many bytes lie in which segment.
+    /// Iterates over the segment number and size in bytes of each extent.
     pub(super) fn bytes_by_segment(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         self.stretches.values().map(|stretch| {
             (stretch.segment, stretch.slots.iter().map(|(_, len)| u64::from(*len)).sum())
         })
     }
 
-    /// Those that lie in `segment`, in order.
+    /// Iterates over the entries stored in `segment`, in order.
     pub(super) fn in_segment(&self, segment: u64) -> impl Iterator<Item = (Mark, Place)> + '_ {
         let here = self.stretches.iter().filter(move |(_, stretch)| stretch.segment == segment);
         here.flat_map(|(first, stretch)| {
@@ -246,7 +248,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_map_in_less_memory(steps in prop::collection::vec(step(), 1..60)) {
+        fn behaves_like_a_btree_map(steps in prop::collection::vec(step(), 1..60)) {
             let (mut entries, mut model) = (Entries::default(), Model::new());
             for (at, step) in steps.into_iter().enumerate() {
                 let of = |i: u64, segment: u64, term: u64| {

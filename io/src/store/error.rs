@@ -1,4 +1,4 @@
-//! Everything that can go wrong with a data directory, and the way out of it.
+//! Errors of the data directory and the log store.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,11 +9,11 @@ use thiserror::Error;
 
 use super::directory::VERSION;
 
-/// Why a data directory cannot be used, or not any more.
+/// An error that makes a data directory unusable.
 #[derive(Debug, Clone, Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// Another process has the directory open. Stop it, or give this node a directory of its own.
+    /// Another process has locked the directory.
     #[error(
         "the data directory {} is in use by {}; stop that node first, or choose another \
          directory with --data",
@@ -23,107 +23,110 @@ pub enum StoreError {
     Locked {
         /// The directory.
         dir: PathBuf,
-        /// The process that holds it, if its id can be read.
+        /// The id of the process that holds the lock, if it is known.
         holder: Option<u32>,
     },
-    /// There is no data directory (only [`super::read_only`] and [`super::append_offline`] mind).
-    #[error("{} is not the data directory of a node: there is no log store in it", dir.display())]
+    /// The directory holds no node. Only offline operations such as [`super::read_only`] and
+    /// [`super::append_offline`] return this.
+    #[error("{} is not a Quorate data directory: it contains no log store", dir.display())]
     Absent {
-        /// Where it was looked for.
+        /// The directory.
         dir: PathBuf,
     },
-    /// The directory was written by another version of this program.
+    /// The directory was written in an unsupported format.
     #[error(
-        "the data directory {} has format {found:?}, and this program reads {:?}: start the \
-         version of quorate that wrote it",
+        "unsupported data directory format: {} has format {found:?}, but this release reads {:?}; \
+         run the Quorate release that wrote it",
         dir.display(),
         VERSION
     )]
     Format {
         /// The directory.
         dir: PathBuf,
-        /// What its FORMAT file says.
+        /// The format recorded in its FORMAT file.
         found: String,
     },
-    /// The directory says that it belongs to a node, and holds no log, or another node's.
+    /// The log is missing or belongs to a different node than the FORMAT file.
     #[error(
-        "the data directory {} belongs to node {expected}, and its log {}: files of it were lost \
-         or mixed with another's. Restore the folder `log` if you have it; else take the node's \
-         contents out with `quorate start --new-identity`, and it joins again with a new id",
+        "the data directory {} belongs to node {expected}, but its log {}; files were lost or \
+         mixed with another node's. Restore the `log` directory if you can, or run `quorate start \
+         --new-identity` to archive the contents and rejoin with a new id",
         dir.display(),
-        match found { Some(other) => format!("to node {other}"), None => "is missing".to_owned() }
+        match found { Some(other) => format!("belongs to node {other}"), None => "is missing".to_owned() }
     )]
     WrongLog {
         /// The directory.
         dir: PathBuf,
-        /// The node that its FORMAT file names.
+        /// The node id in the FORMAT file.
         expected: NodeId,
-        /// The node that its log names; `None`: there is no log.
+        /// The node id in the log, or `None` if there is no log.
         found: Option<NodeId>,
     },
-    /// Durable records that may hold who the node is cannot be read. Nothing has been changed.
+    /// A record that may hold the node's identity is corrupt. Nothing was changed.
     #[error(
-        "the identity of the node in {} cannot be read: {why}. Nothing was changed. If the disk \
-         can be repaired or the file restored, do that; else take the node's contents out with \
-         `quorate start --new-identity`, and it joins again with a new id",
+        "cannot read the node identity in {}: {why}. Nothing was changed. Repair the disk or \
+         restore the file if you can, or run `quorate start --new-identity` to archive the \
+         contents and rejoin with a new id",
         dir.display()
     )]
     IdentityUnreadable {
         /// The directory.
         dir: PathBuf,
-        /// What is unreadable.
+        /// A description of the corruption.
         why: String,
     },
-    /// A record is whole, and this program does not know it. Nothing has been changed.
+    /// A record has a valid checksum but an unknown format, so a newer release wrote it. Nothing
+    /// was changed.
     #[error(
-        "{} holds a record, at byte {offset}, that a later release of quorate has written: start that \
-         release again. Nothing was changed",
+        "{} contains a record at byte {offset} that was written by a newer Quorate release; run \
+         that release instead. Nothing was changed",
         path.display()
     )]
     LaterRelease {
-        /// The segment.
+        /// The segment file.
         path: PathBuf,
-        /// Where in it.
+        /// The offset of the record's frame.
         offset: u64,
     },
-    /// The system refused. After a failed write or sync the store takes nothing more.
+    /// A file system operation failed. After a failed write or sync, the store accepts no further
+    /// batches.
     #[error("cannot {action} {}: {source}", path.display())]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// On which file or directory.
+        /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         source: Arc<io::Error>,
     },
-    /// An entry that was durable cannot be read back.
-    #[error("entry {index} of log {} cannot be read back from {}: its checksum fails", log.0, path.display())]
+    /// A durable entry is corrupt.
+    #[error("entry {index} of log {} in {} is corrupt: checksum mismatch", log.0, path.display())]
     EntryUnreadable {
-        /// Which log.
+        /// The log.
         log: LogId,
-        /// Which entry.
+        /// The entry's index.
         index: u64,
-        /// The segment it is in.
+        /// The segment file that contains it.
         path: PathBuf,
     },
-    /// A batch that breaks the contract of [`quorate_core::StorageOp`]: a fault of the caller's.
-    #[error("batch {} breaks the contract of the store: {why}", id.0)]
+    /// A batch violates the contract of [`quorate_core::StorageOp`]. This is a bug in the caller.
+    #[error("internal error: invalid log store batch {}: {why}", id.0)]
     BadBatch {
-        /// Which batch.
+        /// The batch's id.
         id: PersistId,
-        /// What is wrong with it.
+        /// The rule that it violates.
         why: &'static str,
     },
-    /// The store has failed earlier: nothing after that is written.
-    #[error("nothing more is written since an earlier failure: {0}")]
+    /// An earlier failure has poisoned the store, so nothing more is written.
+    #[error("the log store rejects writes after an earlier failure: {0}")]
     Failed(Arc<StoreError>),
     /// The store has been closed.
-    #[error("the store is closed")]
+    #[error("the log store is closed")]
     Closed,
 }
 
 impl StoreError {
-    /// Wraps what the system said about `path`; fits `map_err`.
+    /// Returns a `map_err` adapter that wraps an I/O error for `action` on `path`.
     pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |source| Self::Io { action, path, source: Arc::new(source) }

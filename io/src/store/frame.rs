@@ -1,32 +1,34 @@
-//! The two things a segment is made of: one header, then *frames*, all in blocks of 4 KiB.
+//! The on-disk format of a segment: a header followed by *frames*, all aligned to 4 KiB blocks.
 //!
-//! A frame is what one write and one sync make durable. It begins on a block, so that writing it
-//! never rewrites a block that was synced before, and so that frames are found again behind an
-//! unreadable one. Its header says where it is (segment, random salt of the segment, offset), so
-//! that no copy of it, stale or inside somebody's data, is ever taken for a frame.
+//! A frame is the data that one write and one sync make durable. It starts on a block boundary, so
+//! writing it never touches a block that was already synced, and recovery can find the frames that
+//! follow a corrupt one. Its header records its own position (segment number, the segment's random
+//! salt, and offset), so a stale block or a copy inside user data is never mistaken for a frame.
 //!
 //! ```text
-//! segment header (block 0)            frame
-//!   0 magic   "QRTSEG\0\1"              0 magic   "QFR1"
-//!   8 crc32c  of all that follows       4 crc32c  of the header behind it
-//!  12 flags   1: holds a checkpoint     8 crc32c  of the payload
-//!  16 number                           12 payload bytes
-//!  24 salt                             16 header bytes
-//!  32 first frame                      20 flags   1 seal, 2 continues, 4 identity, 8 everything, 16 peers
-//!  40 frames it was born with          24 segment number
-//!  48 salt of the segment before       32 offset in the segment
-//!  56 size at birth                    40 number of the frame
-//!  64 node id, 16 bytes                48 frames below this number were synced before
-//!                                      56 salt of the segment
-//!                                      64 the logs it changes, 8 bytes each
+//! segment header (block 0)           frame
+//!   0 magic   "QRTSEG\0\1"             0 magic   "QFR1"
+//!   8 crc32c  of the rest              4 crc32c  of the rest of the header
+//!  12 flags   1 = checkpoint           8 crc32c  of the payload
+//!  16 segment number                  12 payload size
+//!  24 salt                            16 header size
+//!  32 number of the first frame       20 flags   1 seal, 2 continues, 4 identity,
+//!  40 count of initial frames                    8 everything, 16 peers
+//!  48 salt of the previous segment    24 segment number
+//!  56 initial file size               32 offset in the segment
+//!  64 node id, 16 bytes               40 frame number
+//!                                     48 all frames below this number were synced
+//!                                     56 salt of the segment
+//!                                     64 ids of the affected logs, 8 bytes each
 //! ```
+//!
 //! All numbers are little-endian.
 
 use quorate_core::{LogId, NodeId};
 
 use super::item::Touched;
 
-/// Everything begins at a multiple of this.
+/// The alignment of segment headers and frames.
 pub(super) const BLOCK: u64 = 4096;
 const BLOCK_BYTES: usize = 4096;
 
@@ -34,7 +36,7 @@ const SEGMENT_MAGIC: [u8; 8] = *b"QRTSEG\0\x01";
 const SEGMENT_HEADER_BYTES: usize = 80;
 const FRAME_MAGIC: [u8; 4] = *b"QFR1";
 const FRAME_HEADER_BYTES: usize = 64;
-/// More logs than this in one frame are written as "everything".
+/// A frame that affects more logs than this is flagged as affecting everything.
 const TOUCHED_MAX: usize = 128;
 
 const FLAG_CHECKPOINT: u32 = 1;
@@ -44,24 +46,25 @@ const FLAG_IDENTITY: u32 = 4;
 const FLAG_EVERYTHING: u32 = 8;
 const FLAG_PEERS: u32 = 16;
 
-/// The first block of a segment.
+/// The header in the first block of a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct SegmentHeader {
-    /// Consecutive; names the file too.
+    /// The segment's sequence number, which is also its file name.
     pub(super) number: u64,
-    /// Random, so that nothing of another segment passes for a frame of this one.
+    /// A random value that distinguishes this segment's frames from those of any other segment.
     pub(super) salt: u64,
-    /// The number of its first frame: all frames below were durable in the segments before.
+    /// The number of its first frame. All lower frames were durable in earlier segments.
     pub(super) first_frame: u64,
-    /// So many frames were synced before the segment got its name.
+    /// The number of frames that were synced before the segment was renamed to its final name.
     pub(super) born_with: u64,
-    /// The salt of the segment before; 0 for the first.
+    /// The salt of the previous segment, or 0 for the first.
     pub(super) previous_salt: u64,
-    /// The size of the file when it got its name, in bytes; it never shrinks.
+    /// The file's size in bytes when it got its final name. The file never shrinks.
     pub(super) size: u64,
-    /// The frames it was born with hold the whole state: nothing before it is needed.
+    /// Whether its initial frames are a checkpoint, which makes all earlier segments obsolete
+    /// except those it lists.
     pub(super) checkpoint: bool,
-    /// Whose log this is.
+    /// The node that owns the log.
     pub(super) node: NodeId,
 }
 
@@ -90,7 +93,7 @@ impl SegmentHeader {
         out
     }
 
-    /// `None` if the block is not a segment header, or was changed.
+    /// Returns `None` if the block is not an intact segment header.
     pub(super) fn decode(block: &[u8]) -> Option<Self> {
         let bytes = block.get(..SEGMENT_HEADER_BYTES)?;
         let sound = bytes[..8] == SEGMENT_MAGIC && crc32c::crc32c(&bytes[12..]) == u32_at(bytes, 8);
@@ -108,13 +111,13 @@ impl SegmentHeader {
     }
 }
 
-/// What a frame is for.
+/// The type of a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
-    /// It carries batches.
+    /// A frame that contains batches.
     Data,
-    /// It carries nothing, stands where the next frame will, and says that all before it was
-    /// synced. `continues`: a later segment exists, durably.
+    /// An empty frame, written at the position of the next one, which proves that all earlier
+    /// frames were synced. If `continues` is set, a later segment exists durably.
     Seal { continues: bool },
 }
 
@@ -124,28 +127,28 @@ pub(super) struct FrameHeader {
     pub(super) kind: Kind,
     pub(super) segment: u64,
     pub(super) salt: u64,
-    /// Its own position in the segment, in bytes.
+    /// The frame's offset in the segment in bytes.
     pub(super) offset: u64,
-    /// Consecutive over all segments.
+    /// The frame's sequence number, which continues across segments.
     pub(super) number: u64,
-    /// When this was written, all frames with a smaller number than this had been synced.
+    /// All frames with a lower number had been synced when this one was written.
     pub(super) synced: u64,
-    /// What is lost with it.
+    /// The state that is affected if this frame is lost.
     pub(super) touched: Touched,
     pub(super) payload_crc: u32,
     pub(super) payload_bytes: u32,
-    /// Where the payload begins, from the start of the frame.
+    /// The size of the header, which is also the offset of the payload within the frame.
     pub(super) header_bytes: u32,
 }
 
 impl FrameHeader {
-    /// How far the next frame is, in bytes.
+    /// The distance to the next frame in bytes.
     pub(super) fn stride(&self) -> u64 {
         (u64::from(self.header_bytes) + u64::from(self.payload_bytes)).next_multiple_of(BLOCK)
     }
 
-    /// Reads the header that stands at `offset` of the segment's bytes. `None`: there is none, or
-    /// it does not belong there.
+    /// Decodes the frame header at `offset`. Returns `None` if there is no intact header, or if it
+    /// belongs to another segment or offset.
     pub(super) fn decode(segment: &SegmentHeader, bytes: &[u8], offset: u64) -> Option<Self> {
         let frame = bytes.get(usize::try_from(offset).ok()?..)?;
         let fixed = frame.get(..FRAME_HEADER_BYTES)?;
@@ -188,7 +191,7 @@ impl FrameHeader {
         (here && found.offset == offset).then_some(found)
     }
 
-    /// The payload behind this header, if it is whole and unchanged.
+    /// Returns the frame's payload if it is complete and its checksum matches.
     pub(super) fn payload<'a>(&self, bytes: &'a [u8]) -> Option<&'a [u8]> {
         let start = usize::try_from(self.offset + u64::from(self.header_bytes)).ok()?;
         let end = start.checked_add(usize::try_from(self.payload_bytes).ok()?)?;
@@ -197,7 +200,7 @@ impl FrameHeader {
     }
 }
 
-/// Where a frame is to stand and what it is to say of the frames before it.
+/// The position and sequence numbers to record in a new frame's header.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Position {
     pub(super) segment: u64,
@@ -207,13 +210,13 @@ pub(super) struct Position {
     pub(super) synced: u64,
 }
 
-/// Bytes that a frame of so much payload takes at most.
+/// The maximum size in bytes of a frame with a payload of this size.
 pub(super) fn frame_bytes_max(payload: usize) -> u64 {
     (payload as u64 + (FRAME_HEADER_BYTES + TOUCHED_MAX * 8) as u64).next_multiple_of(BLOCK)
 }
 
-/// Writes a frame into `out` (cleared first), padded to whole blocks. Returns where its payload
-/// begins in it. The payload must be below 4 GiB.
+/// Replaces the contents of `out` with a frame, padded to whole blocks. Returns the offset of the
+/// payload within it. The payload must be smaller than 4 GiB.
 pub(super) fn encode_frame(
     out: &mut Vec<u8>,
     at: Position,
@@ -255,7 +258,7 @@ pub(super) fn encode_frame(
     header_bytes as u64
 }
 
-/// Callers have checked that the bytes are there.
+/// The caller must have checked the length of `bytes`.
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
     let mut field = [0; 4];
     field.copy_from_slice(&bytes[at..at + 4]);

@@ -1,11 +1,12 @@
-//! The few things the store asks of a file system, so that tests can put a failing one in its place.
+//! The file system interface of the store, which lets tests inject faults.
 //!
-//! What the store relies on, and nothing beyond it:
+//! The store relies only on these guarantees:
 //!
-//! * bytes are durable once [`StoreFile::sync`] has returned without error, names once
-//!   [`FileSystem::sync_dir`] has; before that any part of them may or may not survive a crash;
-//! * a rename within a directory is atomic;
-//! * a failed sync says nothing about what is on the disk, whatever later syncs say.
+//! - File contents are durable once [`StoreFile::sync`] succeeds, and directory entries once
+//!   [`FileSystem::sync_dir`] succeeds. Before that, any part of them may or may not survive a
+//!   crash.
+//! - A rename within a directory is atomic.
+//! - After a failed sync the contents on disk are unknown, even if a later sync succeeds.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
@@ -14,41 +15,41 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A file that is written and read at positions.
+/// A file with positional reads and writes.
 pub(super) trait StoreFile: Send + Sync {
-    /// Reads at most `buf.len()` bytes; 0 at the end of the file.
+    /// Reads up to `buf.len()` bytes. Returns 0 at the end of the file.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
-    /// Writes at most `buf.len()` bytes.
+    /// Writes up to `buf.len()` bytes.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize>;
-    /// Makes the content durable, and so much of the metadata as is needed to read it.
+    /// Makes the contents durable, with the metadata needed to read them (fdatasync).
     fn sync(&self) -> io::Result<()>;
     /// The size in bytes.
     fn size(&self) -> io::Result<u64>;
 }
 
-/// A file system.
+/// The directory operations that the store needs.
 pub(super) trait FileSystem: Send + Sync {
-    /// Makes a new file; one of that name must not exist.
+    /// Creates a new file. Fails if it exists.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn StoreFile>>;
-    /// Opens a file, for writing too if `write`.
+    /// Opens a file for reading, and also for writing if `write` is set.
     fn open(&self, path: &Path, write: bool) -> io::Result<Arc<dyn StoreFile>>;
-    /// Makes a directory for its owner alone; one that exists is left as it is.
+    /// Creates a directory with mode 0700. Succeeds if it exists.
     fn make_dir(&self, path: &Path) -> io::Result<()>;
-    /// The names in a directory, sorted; those that are not UTF-8 are left out.
+    /// Lists a directory in sorted order, omitting names that are not UTF-8.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
-    /// Renames, replacing what was there.
+    /// Renames a file or directory, replacing the destination.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Makes a symbolic link at `at` that leads to the directory `to`; what is there already is left as it is.
+    /// Creates a symlink at `at` to the directory `to`. Succeeds without change if `at` exists.
     fn link(&self, to: &Path, at: &Path) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// Makes the names in a directory durable.
+    /// Makes a directory's entries durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Waits, for a fault that may pass.
+    /// Sleeps before a retry.
     fn pause(&self, time: Duration);
 }
 
-/// Writes all of `buf`; a short write is continued.
+/// Writes all of `buf`, continuing after short writes.
 pub(super) fn write_all(file: &dyn StoreFile, mut buf: &[u8], mut offset: u64) -> io::Result<()> {
     while !buf.is_empty() {
         match file.write_at(buf, offset) {
@@ -64,7 +65,7 @@ pub(super) fn write_all(file: &dyn StoreFile, mut buf: &[u8], mut offset: u64) -
     Ok(())
 }
 
-/// Reads until `buf` is full or the file ends, and says how many bytes were read.
+/// Reads until `buf` is full or the file ends. Returns the number of bytes read.
 pub(super) fn read_full(file: &dyn StoreFile, buf: &mut [u8], offset: u64) -> io::Result<usize> {
     let mut done = 0;
     while done < buf.len() {
@@ -78,7 +79,8 @@ pub(super) fn read_full(file: &dyn StoreFile, buf: &mut [u8], offset: u64) -> io
     Ok(done)
 }
 
-/// What root makes belongs to whose directory it is in: a command that was run by `sudo` must not lock the node out.
+/// Gives a file created by root the owner of its directory, so that a command run with `sudo` does
+/// not lock the node out of its own files.
 fn belongs_with_others(path: &Path) -> io::Result<()> {
     let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) else { return Ok(()) };
     let (own, around) = (path.metadata()?, dir.metadata()?);
@@ -88,7 +90,7 @@ fn belongs_with_others(path: &Path) -> io::Result<()> {
     chown(path, Some(around.uid()), Some(around.gid()))
 }
 
-/// The file system of the machine.
+/// The operating system's file system.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RealFs;
 

@@ -1,8 +1,8 @@
-//! Batches of [`StorageOp`]s as bytes: a row of *items*, each with its length and checksum.
+//! Encodes batches of [`StorageOp`]s as a sequence of checksummed *items*.
 //!
-//! An entry is an item of its own, so that it can be read back later by where it lies; every
-//! other operation is one item whole. Each item is `length u32 | crc32c u32 | postcard bytes`,
-//! little-endian, the length and the checksum being those of the postcard bytes.
+//! Each log entry is a separate item, so that it can be read back by its location. Every other
+//! operation is one item. An item is `length u32 | crc32c u32 | postcard bytes`, little-endian,
+//! where the length and checksum cover the postcard bytes.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +12,11 @@ use serde::{Deserialize, Serialize};
 
 use super::state::Damage;
 
-/// Bytes before the body of an item.
+/// The size of an item's length and checksum.
 pub(super) const ITEM_HEADER_BYTES: usize = 8;
 
-/// What is written; [`Item`] is what is read. Both must have the same shape.
+/// The borrowed form of [`Item`], used for encoding. Both must have the same variants in the same
+/// order.
 #[derive(Serialize)]
 enum ItemRef<'a> {
     Op(&'a StorageOp),
@@ -34,47 +35,49 @@ enum Item {
     Damaged(Damage),
 }
 
-/// An older segment that is still needed.
+/// An older segment that a checkpoint retains.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Kept {
     pub(super) number: u64,
     pub(super) salt: u64,
-    /// The number of the frame after its last.
+    /// The frame number that follows its last frame.
     pub(super) end: u64,
 }
 
-/// What a checkpoint says first: all that is not in it and not in the segments that it keeps is over.
+/// The first item of a checkpoint. Everything that is neither in the checkpoint nor in a retained
+/// segment is obsolete.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Checkpoint {
-    /// The segments before this one that hold entries which are not carried over, oldest first.
+    /// The earlier segments whose live entries are not carried over, oldest first.
     pub(super) kept: Vec<Kept>,
-    /// The logs there are, and the last entry of each; the index of its snapshot, if it has none.
+    /// Each existing log with its last index, or with its snapshot's index if it has no entries.
     pub(super) logs: Vec<(LogId, Index)>,
 }
 
-/// Where an item lies in the bytes of its batch or frame: `at` is its header's first byte, `len`
-/// counts header and body.
+/// The position of an item within its batch or frame. `at` is the offset of its header, and `len`
+/// includes the header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Span {
     pub(super) at: u64,
     pub(super) len: u32,
 }
 
-/// What an item does to the state, big content left where it lies.
+/// The effect of an item on the in-memory state. Entries and snapshots are represented by their
+/// position only.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Change {
     Identity(Box<Identity>),
     PeerStart(NodeId, Start),
     HardState(LogId, HardState),
-    /// One entry, as if appended alone.
+    /// Appends one entry, truncating any entries at or after its index.
     Entry(LogId, Mark, Span),
-    /// One entry lies here too, and what is behind it stays.
+    /// Relocates one entry without affecting later ones.
     Carried(LogId, Mark, Span),
-    /// What is not named in it is over.
+    /// Discards all logs and entries that the checkpoint does not cover.
     Checkpoint(Checkpoint),
-    /// This was found to be damaged before, whether what showed it is still there or not.
+    /// Corruption that was found earlier. It stays known after the corrupt segment is removed.
     Damaged(Damage),
-    /// An append of nothing: the log exists from here on.
+    /// An empty append, which only creates the log.
     Touch(LogId),
     Truncate(LogId, Index),
     Snapshot {
@@ -87,12 +90,12 @@ pub(super) enum Change {
     DropLog(LogId),
 }
 
-/// An entry but for its payload.
+/// An entry's metadata, without its payload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Mark {
     pub(super) index: Index,
     pub(super) term: Term,
-    /// It brings a membership in force.
+    /// Whether it is a membership entry.
     pub(super) membership: bool,
 }
 
@@ -103,21 +106,22 @@ impl Mark {
     }
 }
 
-/// Which parts of the state a batch or frame changes: what is lost if it is lost.
+/// The parts of the state that a batch or frame modifies, and that are therefore affected if it is
+/// lost.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub(super) struct Touched {
-    /// The identity is among it.
+    /// Whether it modifies the node's identity.
     pub(super) identity: bool,
-    /// Not known, or too much to list.
+    /// Whether the affected logs are unknown or too many to list.
     pub(super) everything: bool,
-    /// The remembered start of a peer is among it.
+    /// Whether it modifies the recorded incarnation of a peer.
     pub(super) peers: bool,
-    /// These logs.
+    /// The logs that it modifies.
     pub(super) logs: BTreeSet<LogId>,
 }
 
 impl Touched {
-    /// Whatever there is.
+    /// A write set that covers all state.
     pub(super) fn unknown() -> Self {
         Self { identity: true, everything: true, peers: true, logs: BTreeSet::new() }
     }
@@ -126,9 +130,9 @@ impl Touched {
         match change {
             Change::Identity(_) => self.identity = true,
             Change::PeerStart(..) => self.peers = true,
-            // Without it nothing of what follows can be told.
+            // Nothing that follows a checkpoint can be interpreted without it.
             Change::Checkpoint(_) => *self = Self::unknown(),
-            // Whoever notes damage says what is lost with the note.
+            // `Batch::damaged` sets the write set of a corruption record.
             Change::Damaged(_) => {}
             Change::HardState(log, _)
             | Change::Entry(log, ..)
@@ -151,7 +155,7 @@ impl Touched {
     }
 }
 
-/// Operations made ready to be written.
+/// Encoded operations, ready to be written.
 #[derive(Default, Debug)]
 pub(super) struct Batch {
     pub(super) bytes: Vec<u8>,
@@ -160,17 +164,17 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    /// The most bytes of one batch: 1 GiB, far above anything that core hands out.
+    /// Maximum size of a batch: 1 GiB, far more than the core ever submits.
     pub(super) const BYTES_MAX: usize = 1 << 30;
 
-    /// Encodes operations. The error says which rule of [`StorageOp`] they break.
+    /// Encodes operations. The error names the rule of [`StorageOp`] that they violate.
     pub(super) fn encode(ops: &[StorageOp]) -> Result<Self, &'static str> {
         let mut batch = Self::default();
         for op in ops {
             match op {
                 StorageOp::Append { log, entries } if !entries.is_empty() => {
                     if entries.windows(2).any(|pair| pair[1].index != pair[0].index.next()) {
-                        return Err("the entries of an append are not consecutive");
+                        return Err("appended entries are not consecutive");
                     }
                     for entry in entries {
                         let span = batch.push(&ItemRef::Entry(*log, entry))?;
@@ -186,16 +190,16 @@ impl Batch {
         Ok(batch)
     }
 
-    /// Adds what a checkpoint says first.
+    /// Appends the first item of a checkpoint.
     pub(super) fn push_checkpoint(&mut self, checkpoint: Checkpoint) -> Result<(), &'static str> {
         self.push(&ItemRef::Checkpoint(&checkpoint))?;
         self.note(Change::Checkpoint(checkpoint));
         Ok(())
     }
 
-    /// Says that this is damaged, and thereby that all these logs are. It must be alone in its
-    /// frame: an earlier version of this program cannot decode it, and takes the logs that its
-    /// header names for damaged, at worst also those that were healed since.
+    /// Builds a record of known corruption that affects `logs`. It must be alone in its frame: an
+    /// older release cannot decode it, and then treats the logs in the frame's header as corrupt,
+    /// at worst including some that were repaired since.
     pub(super) fn damaged(damage: &Damage, logs: BTreeSet<LogId>) -> Result<Self, &'static str> {
         let mut batch = Self::default();
         batch.push(&ItemRef::Damaged(damage))?;
@@ -204,21 +208,21 @@ impl Batch {
         Ok(batch)
     }
 
-    /// Adds an entry that lies in an older segment, so that it is here too.
+    /// Appends an entry that is carried over from an older segment.
     pub(super) fn push_carried(&mut self, log: LogId, entry: &Entry) -> Result<(), &'static str> {
         let span = self.push(&ItemRef::Carried(log, entry))?;
         self.note(Change::Carried(log, Mark::of(entry), span));
         Ok(())
     }
 
-    /// Empties it; the memory is kept.
+    /// Empties the batch but keeps its allocation.
     pub(super) fn clear(&mut self) {
         self.bytes.clear();
         self.changes.clear();
         self.touched = Touched::default();
     }
 
-    /// Adds another batch behind this one.
+    /// Appends another batch.
     pub(super) fn extend(&mut self, other: &Self) {
         let base = self.bytes.len() as u64;
         self.bytes.extend_from_slice(&other.bytes);
@@ -235,17 +239,17 @@ impl Batch {
         let at = self.bytes.len();
         let mut bytes = std::mem::take(&mut self.bytes);
         bytes.extend_from_slice(&[0; ITEM_HEADER_BYTES]);
-        bytes = postcard::to_extend(item, bytes).map_err(|_| "it cannot be encoded")?;
+        bytes = postcard::to_extend(item, bytes).map_err(|_| "an operation cannot be encoded")?;
         let body = &bytes[at + ITEM_HEADER_BYTES..];
         let crc = crc32c::crc32c(body);
-        let length = u32::try_from(body.len()).map_err(|_| "it is too large")?;
+        let length = u32::try_from(body.len()).map_err(|_| "the batch is too large")?;
         bytes[at..at + 4].copy_from_slice(&length.to_le_bytes());
         bytes[at + 4..at + 8].copy_from_slice(&crc.to_le_bytes());
         self.bytes = bytes;
         if self.bytes.len() > Self::BYTES_MAX {
-            return Err("it is too large");
+            return Err("the batch is too large");
         }
-        let len = u32::try_from(self.bytes.len() - at).map_err(|_| "it is too large")?;
+        let len = u32::try_from(self.bytes.len() - at).map_err(|_| "the batch is too large")?;
         Ok(Span { at: at as u64, len })
     }
 }
@@ -279,8 +283,8 @@ fn change_of(op: StorageOp, span: Span) -> Change {
     }
 }
 
-/// Splits the item at the start of `bytes` off: its body, and how many bytes it takes. `None` if
-/// it is cut short or its checksum fails.
+/// Returns the body and total size of the item at the start of `bytes`, or `None` if it is
+/// truncated or its checksum fails.
 fn split_item(bytes: &[u8]) -> Option<(&[u8], usize)> {
     let length = u32::from_le_bytes(bytes.get(0..4)?.try_into().ok()?);
     let crc = u32::from_le_bytes(bytes.get(4..8)?.try_into().ok()?);
@@ -289,7 +293,7 @@ fn split_item(bytes: &[u8]) -> Option<(&[u8], usize)> {
     (crc32c::crc32c(body) == crc).then_some((body, end))
 }
 
-/// Decodes the items of a frame's payload; `None` if anything in it is not as it was written.
+/// Decodes all items of a frame's payload. Returns `None` if any is corrupt or unknown.
 pub(super) fn decode_changes(payload: &[u8]) -> Option<Vec<Change>> {
     let mut changes = Vec::new();
     let mut at = 0;
@@ -298,7 +302,7 @@ pub(super) fn decode_changes(payload: &[u8]) -> Option<Vec<Change>> {
         let span = Span { at: at as u64, len: u32::try_from(len).ok()? };
         let change = match postcard::take_from_bytes::<Item>(body) {
             Ok((Item::Op(op), [])) => match op {
-                // Never written: such appends are written entry by entry.
+                // Invalid: a non-empty append is always written as one item per entry.
                 StorageOp::Append { ref entries, .. } if !entries.is_empty() => return None,
                 op => change_of(op, span),
             },
@@ -314,7 +318,7 @@ pub(super) fn decode_changes(payload: &[u8]) -> Option<Vec<Change>> {
     Some(changes)
 }
 
-/// Reads an entry back from its item.
+/// Decodes an item that holds an entry.
 pub(super) fn decode_entry(item: &[u8]) -> Option<(LogId, Entry)> {
     let (body, len) = split_item(item)?;
     match postcard::take_from_bytes::<Item>(body) {
@@ -325,7 +329,7 @@ pub(super) fn decode_entry(item: &[u8]) -> Option<(LogId, Entry)> {
     }
 }
 
-/// Reads a snapshot back from its item.
+/// Decodes an item that holds a snapshot.
 pub(super) fn decode_snapshot(item: &[u8]) -> Option<(LogId, Snapshot)> {
     let (body, len) = split_item(item)?;
     match postcard::take_from_bytes::<Item>(body) {

@@ -1,7 +1,7 @@
-//! The log on the disk: appending frames, going on to the next segment, checkpoints.
+//! The segmented log on disk: appending frames, rolling to a new segment, and writing checkpoints.
 //!
-//! Synchronous; one thread owns it (see [`super::writer`]). What others may read meanwhile is
-//! [`Shared`].
+//! All calls are synchronous and made by one thread (see [`super::writer`]). Other threads read
+//! through [`Shared`].
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -20,14 +20,14 @@ use super::segment::{self, Segment};
 use super::shared::Shared;
 use super::state::{Base, Placed, State};
 
-/// So many segments that were set aside stay while something is damaged, the newest.
+/// Maximum number of quarantined segments kept while corruption is unrepaired. The newest are kept.
 const UNREAD_MAX: usize = 32;
 
 /// The segment that is being written.
 struct Active {
     header: SegmentHeader,
     segment: Segment,
-    /// Where the next frame goes.
+    /// The offset of the next frame.
     offset: u64,
 }
 
@@ -44,19 +44,19 @@ pub(super) struct Log {
     buffer: Vec<u8>,
 }
 
-/// A segment that is being made: written, synced and named before anything rests on it.
+/// A segment under construction. It is written, synced and renamed before anything depends on it.
 struct Born {
     segment: Segment,
     header: SegmentHeader,
     offset: u64,
     next_frame: u64,
-    /// What its frames change, and where they are.
+    /// The changes and locations of its frames.
     changes: Vec<Placed>,
     buffer: Vec<u8>,
 }
 
 impl Log {
-    /// Makes the log of a new directory, with an identity and nothing else.
+    /// Creates the log of a new data directory, containing only the identity.
     pub(super) fn create(
         fs: Arc<dyn FileSystem>,
         dir: &Path,
@@ -98,8 +98,8 @@ impl Log {
         })
     }
 
-    /// Opens the log of a directory: reads it, and begins a new segment. `None`: there is no log.
-    /// One that is not `expected`'s is refused.
+    /// Recovers the log in `dir` and starts a new segment. Returns `None` if there is no log. Fails
+    /// if the log belongs to a node other than `expected`.
     pub(super) fn open(
         fs: Arc<dyn FileSystem>,
         dir: &Path,
@@ -112,8 +112,8 @@ impl Log {
             return Err(StoreError::LaterRelease { path, offset });
         }
         check_identity(dir, &found)?;
-        // What was just read may stand only in the system's memory: names here, the last frame
-        // by being written anew below.
+        // What was just read may exist only in the page cache. Sync the directory entries here; the
+        // last frame is made durable by rewriting it below.
         remove_unfinished(&*fs, dir)?;
         fs.sync_dir(dir).map_err(StoreError::io("sync", dir))?;
         let Scan { node, state, findings, segments, mut leftovers, .. } = found;
@@ -121,9 +121,10 @@ impl Log {
         let number = segments.keys().next_back().map_or(1, |last| last + 1);
         let window = options.window;
         let mut shared = Shared { state, segments, window };
-        // If the checkpoint that left them over cannot be read they are all that there is.
+        // If new corruption was found, keep the leftovers: the checkpoint that replaced them may be
+        // the corrupt part.
         if !found_anew {
-            // Among them may be one that was still to be set aside.
+            // One of them may have been due for quarantine when the process crashed.
             let is_damaged = shared.state.damage.any();
             leftovers.iter_mut().for_each(|segment| segment.refused |= is_damaged);
             remove_segments(&*fs, dir, leftovers);
@@ -160,7 +161,7 @@ impl Log {
             mark_continued(&*fs, dir, &tail.header, tail.offset, end)?;
         }
         shared.begin(&active.segment, number, &changes);
-        // Before this start adds to them.
+        // Prune earlier quarantined segments before this start adds new ones.
         remove_unread(&*fs, dir, shared.state.damage.any());
         remove_segments(&*fs, dir, shared.forget(&gone));
         let shared = Arc::new(RwLock::new(shared));
@@ -180,18 +181,18 @@ impl Log {
         Ok(Some((log, findings)))
     }
 
-    /// Whose log this is.
+    /// Returns the node that owns this log.
     pub(super) fn node(&self) -> NodeId {
         self.active.header.node
     }
 
-    /// What others may read.
+    /// Returns the state that other threads read.
     pub(super) fn shared(&self) -> Arc<RwLock<Shared>> {
         Arc::clone(&self.shared)
     }
 
-    /// Writes batches as one frame, with one write and one sync. After the first error nothing is
-    /// ever written again: what a failed sync has left on the disk cannot be known.
+    /// Writes `group` as one frame, with one write and one sync. The first error poisons the log,
+    /// because the contents on disk are unknown after a failed sync.
     pub(super) fn append(&mut self, group: &Batch) -> Result<(), StoreError> {
         if let Some(earlier) = &self.failed {
             return Err(StoreError::Failed(Arc::clone(earlier)));
@@ -200,14 +201,14 @@ impl Log {
         self.note_failure(result)
     }
 
-    /// Makes every later call fail with this reason.
+    /// Makes every later append fail with this reason.
     pub(super) fn poison(&mut self, reason: &StoreError) {
         self.failed.get_or_insert_with(|| Arc::new(reason.clone()));
     }
 
-    /// Says on the disk that the last frame was synced, so that its later loss is noticed. Without
-    /// `sync` it costs one write to the system's memory; a crash before that is written out only
-    /// leaves the last frame unproven.
+    /// Writes a seal, which proves that the last frame was synced so that its later corruption is
+    /// detected. Without `sync` this is one write to the page cache. A crash before writeback
+    /// merely leaves the last frame unproven.
     pub(super) fn seal(&mut self, sync: bool) -> Result<(), StoreError> {
         if self.failed.is_some() || (self.sealed && !sync) {
             return Ok(());
@@ -270,7 +271,7 @@ impl Log {
         }
     }
 
-    /// Goes on to the next segment, which begins with a checkpoint if that pays.
+    /// Starts the next segment, beginning with a checkpoint if one is worthwhile.
     fn roll(&mut self) -> Result<(), StoreError> {
         let mut header = SegmentHeader {
             number: self.active.header.number + 1,
@@ -284,7 +285,8 @@ impl Log {
         };
         let mut shared = self.shared.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(mut last) = shared.segments.last_entry() {
-            // What it has grown to counts for what is freed with it.
+            // Record the segment's final size, which counts towards the space that a checkpoint
+            // frees.
             last.get_mut().size = self.active.segment.size;
             last.get_mut().end = self.next_frame;
         }
@@ -327,7 +329,7 @@ impl Born {
         Ok(Self { segment, header, offset: BLOCK, next_frame, changes, buffer })
     }
 
-    /// Writes a frame that the segment is born with.
+    /// Writes one of the segment's initial frames.
     fn frame(&mut self, batch: &Batch) -> Result<(), StoreError> {
         let at = Position {
             segment: self.header.number,
@@ -346,22 +348,23 @@ impl Born {
         Ok(())
     }
 
-    /// Writes the state, as planned.
+    /// Writes the planned checkpoint.
     fn checkpoint(&mut self, shared: &Shared, plan: &Plan) -> Result<(), StoreError> {
         checkpoint::write(shared, plan, |batch| self.frame(batch))
     }
 
-    /// Says what is damaged, so that it is known also when the segments that show it are gone.
+    /// Records known corruption, so that it stays known after the corrupt segments are removed.
     fn note_damage(&mut self, state: &State) -> Result<(), StoreError> {
         if !state.damage.any() {
             return Ok(());
         }
-        // Far below the bound: some bytes for each log.
+        // Cannot exceed the batch limit: it takes a few bytes per log.
         let noted = Batch::damaged(&state.damage, state.damaged_logs()).unwrap_or_default();
         self.frame(&noted)
     }
 
-    /// Makes the segment durable under its name. A crash before leaves a file that is removed.
+    /// Syncs the segment and renames it to its final name. A crash before that leaves a temporary
+    /// file, which the next start removes.
     fn finish(
         mut self,
         fs: &dyn FileSystem,
@@ -382,7 +385,7 @@ impl Born {
     }
 }
 
-/// Reads a directory without changing anything in it.
+/// Reads the log in `dir` without modifying it.
 pub(super) fn read_only(
     fs: &dyn FileSystem,
     dir: &Path,
@@ -401,7 +404,7 @@ fn apply_unproven(state: &mut State, unproven: Option<&Unproven>) {
     }
 }
 
-/// Refuses a log whose newest identity cannot be told.
+/// Fails if the latest identity record may have been lost.
 fn check_identity(dir: &Path, found: &Scan) -> Result<(), StoreError> {
     let renewed = found.unproven.as_ref().is_some_and(|frame| frame.touched.identity);
     if renewed || (found.state.identity.is_some() && !found.state.identity_doubtful) {
@@ -411,8 +414,8 @@ fn check_identity(dir: &Path, found: &Scan) -> Result<(), StoreError> {
     Err(StoreError::IdentityUnreadable { dir: dir.to_owned(), why: why.join("; ") })
 }
 
-/// Says at the end of a segment, where frame `end` would stand, that there is a later segment:
-/// should that be lost, it is noticed.
+/// Writes a seal at the end of a segment, in the position of frame `end`, to record that a later
+/// segment exists. The loss of that segment is then detected.
 fn mark_continued(
     fs: &dyn FileSystem,
     dir: &Path,
@@ -429,9 +432,9 @@ fn mark_continued(
     segment.sync()
 }
 
-/// Removes segments that a checkpoint has made superfluous. One that stays is removed next time. What the disk
-/// refused to read is set aside instead: it may be all that is left of something, and whole once the disk is
-/// repaired.
+/// Removes segments that a checkpoint has made obsolete. Failures are retried at the next start. A
+/// segment with read errors is quarantined instead, because it may hold the only copy of some data
+/// and may be readable once the disk is repaired.
 fn remove_segments(fs: &dyn FileSystem, dir: &Path, superfluous: Vec<Segment>) {
     let mut is_aside = false;
     for Segment { path, refused, .. } in superfluous {
@@ -442,8 +445,8 @@ fn remove_segments(fs: &dyn FileSystem, dir: &Path, superfluous: Vec<Segment>) {
                 is_aside = true;
                 tracing::error!(
                     path = %aside.display(),
-                    "a log segment of which the disk refused to read a part is set aside; a start that \
-                     finds nothing damaged removes it"
+                    "quarantined a log segment with read errors; it is removed at the next start \
+                     that finds no corruption"
                 );
             }
             Ok(()) => {}
@@ -452,23 +455,23 @@ fn remove_segments(fs: &dyn FileSystem, dir: &Path, superfluous: Vec<Segment>) {
             }
         }
     }
-    // Under its old name the next start would take it for one to be removed.
+    // Make the rename durable. Under its old name, the next start would remove the segment.
     if is_aside && let Err(error) = fs.sync_dir(dir) {
-        tracing::warn!(path = %dir.display(), %error, "cannot sync the directory of the log");
+        tracing::warn!(path = %dir.display(), %error, "cannot sync the log directory");
     }
 }
 
-/// Removes what earlier starts have set aside: all of it once nothing is damaged any more, else the oldest
-/// beyond [`UNREAD_MAX`].
+/// Removes segments quarantined by earlier starts: all of them if no corruption remains, and
+/// otherwise the oldest beyond [`UNREAD_MAX`].
 fn remove_unread(fs: &dyn FileSystem, dir: &Path, is_damaged: bool) {
-    // What cannot be listed now is removed another time.
+    // If listing fails, a later start cleans up.
     let mut unread = fs.list(dir).unwrap_or_default();
     unread.retain(|name| name.ends_with(segment::UNREAD));
     let stay = if is_damaged { UNREAD_MAX } else { 0 };
     for name in unread.iter().take(unread.len().saturating_sub(stay)) {
         let path = dir.join(name);
         match fs.remove(&path) {
-            Ok(()) => tracing::info!(path = %path.display(), "a log segment set aside is removed"),
+            Ok(()) => tracing::info!(path = %path.display(), "removed a quarantined log segment"),
             Err(error) => {
                 tracing::warn!(path = %path.display(), %error, "cannot remove an old log segment");
             }
@@ -488,7 +491,7 @@ fn remove_unfinished(fs: &dyn FileSystem, dir: &Path) -> Result<(), StoreError> 
 
 pub(super) fn random_u64() -> Result<u64, StoreError> {
     getrandom::u64().map_err(|error| {
-        let path = Path::new("the randomness of the system");
+        let path = Path::new("the operating system's random number generator");
         StoreError::io("read", path)(std::io::Error::other(error.to_string()))
     })
 }

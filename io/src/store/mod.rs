@@ -1,115 +1,132 @@
-//! The durable store of a node: its data directory, and one log on disk for all its logs.
+//! The log store: a node's data directory and a single write-ahead log that holds all of its Raft
+//! logs.
 //!
-//! [`open`] locks a directory, reads what is in it and starts a thread. [`Store::submit`] hands
-//! over a batch of [`StorageOp`]s; a [`Completion`] says when it is durable, in order. What a batch
-//! means is defined by [`Recovered::apply`]; this module only makes sure that what comes back
-//! after a crash is `apply` of a prefix of the batches that holds every one that was completed.
+//! [`open`] locks a directory, recovers its contents and starts the writer thread.
+//! [`Store::submit`] queues a batch of [`StorageOp`]s, and a [`Completion`] reports, in order, when
+//! it is durable. [`Recovered::apply`] defines the meaning of a batch. This module guarantees that
+//! the state recovered after a crash is the result of applying a prefix of the batches, and that
+//! this prefix includes every completed batch.
 //!
 //! ```text
-//! <data>/              0700, made by the first start
-//!   lock               held with the system's lock while a node runs; names its process
-//!   FORMAT             version and node id; written last, so whoever has it has a log
-//!   log/<number>.seg   segments: a header, then frames, in blocks of 4 KiB
-//!   log/<number>.seg.unread   one that is needed no more, and that the disk refused to read
-//!   backup/clusters/   what `move_aside` has put away; never opened, never deleted. If backup/ lies on
-//!                      another disk: clusters/. What log/ or another mount point held: clusters/ in
-//!                      that, and here a link to it
-//!   MOVING             only while that goes on: where to
+//! <data>/                     mode 0700, created by the first start
+//!   lock                      locked while a node runs; contains its pid
+//!   FORMAT                    format version and node id; written after the log exists
+//!   log/<number>.seg          segments: a header, then frames, in 4 KiB blocks
+//!   log/<number>.seg.unread   an obsolete segment, quarantined because of read errors
+//!   backup/clusters/          archived contents of previous nodes; never deleted
+//!   clusters/                 the same, if backup/ is on another file system
+//!   MOVING                    the destination, while archiving is in progress
 //! ```
+//!
+//! If `log/` or another subdirectory is a mount point, its contents are archived in a `clusters/`
+//! directory inside it, and the main archive has a symlink to them.
 //!
 //! # Group commit
 //!
-//! While one sync runs, batches queue. When it is done, all that wait (up to
-//! [`Options::group_bytes_max`]) become *one frame*, written with one write and made durable with
-//! one sync. So at any instant **at most one frame is not yet synced, and it is the last**. All
-//! below rests on that. The file is filled with zeros ahead of the frames, since a sync that finds
-//! neither size nor extents changed costs half as much. Each frame begins on its own block: no
-//! write ever touches a block that holds something synced.
+//! Batches queue while a sync is running. When it finishes, the queued batches (up to
+//! [`Options::group_bytes_max`]) become *one frame*, which takes one write and one sync. So **at
+//! most one frame is unsynced at any time, and it is the last one**. Everything below depends on
+//! this invariant.
 //!
-//! # Torn, or damaged?
+//! The file is filled with zeros ahead of the frames, because a sync that changes neither the size
+//! nor the extents costs half as much. Each frame starts on a new block, so no write touches a
+//! block that holds synced data.
 //!
-//! A frame that cannot be read is one of two things. Either its sync had not finished when the
-//! machine stopped: then nothing rests on it and it is cut off in silence. Or it was durable once:
-//! then something acknowledged may be lost, the logs it changed are reported as damaged, and a
-//! node that holds one abstains. Taking the second for the first loses writes; so it is decided by
-//! *proof that the frame had been synced*, never by its position:
+//! # Torn writes and corruption
 //!
-//! 1. every frame says how far everything was synced when it was written. A readable frame (its
-//!    header suffices) with a greater number, found anywhere behind by looking at every block,
-//!    proves it;
-//! 2. a segment's header says with which frame it begins; it got its name only after its own sync,
-//!    and after every earlier frame was synced. So any later segment proves it;
-//! 3. the frames that a segment is *born with* (a checkpoint, or a frame written anew) were synced
-//!    before it got its name: its own header proves them;
-//! 4. a **seal** stands where the next frame will. It is written without a sync when nothing
-//!    has come for [`Options::seal_after`], and with one when the store is closed; it proves
-//!    the last frame, and the next frame overwrites it.
+//! An unreadable frame is either *torn* or *corrupt*. A torn frame was not yet synced when the
+//! machine stopped. Nothing depends on it, so it is silently discarded. A corrupt frame was once
+//! durable, so acknowledged data may be lost. The logs that it modified are reported as damaged,
+//! and the node stops voting in them. Mistaking corruption for a torn write would lose writes, so
+//! the decision depends on *proof that the frame was synced*, never on its position. Any of these
+//! is a proof:
 //!
-//! What has no proof is torn. What remains undecidable: the last frame is unreadable, *and* so is
-//! its seal, or the power failed before that was written out. The same holds for several last
-//! frames that go together with everything behind them, as when the newest segment is cut short (below the
-//! size that it was made with, its header tells). Ruling that out would take a second sync for
-//! every first one. A whole frame that this program cannot decode is never called torn.
+//! 1. A later frame. Every frame records how many frames were synced when it was written. Recovery
+//!    checks every later block for an intact header with a higher frame number.
+//! 2. A later segment. Its header records its first frame number, and it gets its final name only
+//!    after it and all earlier frames are synced.
+//! 3. The segment's own header, for its *initial frames* (a checkpoint or a rewritten frame). They
+//!    are synced before the segment gets its final name.
+//! 4. A **seal**, which is an empty frame at the position of the next one. It is written without a
+//!    sync after [`Options::seal_after`] of inactivity, and with a sync when the store is closed.
+//!    The next frame overwrites it.
 //!
-//! A header carries the numbers of the logs that its frame changes, under a checksum of its own. If
-//! the payload is unreadable only those are damaged. If the header is, all are, those that are made
-//! later too, and always the configuration log: **a damaged configuration log means that any log
-//! may be incomplete or missing.** It also stands for lost starts of peers, which nothing heals.
-//! When the frame may have held the identity and no later one is found, nothing is opened
-//! ([`StoreError::IdentityUnreadable`]). Damage is told at every start until core has dropped the
-//! logs concerned: each segment that an opening or a checkpoint begins has it *noted* in a frame of
-//! its own, so that nothing hangs on the segments that showed it, and their space comes back as
-//! that of all others. A segment that shows damage goes with the next checkpoint, whatever is live
-//! in it, for what heals the damage might be gone before it; notes from before a checkpoint count
-//! no more.
+//! An unreadable frame without proof is treated as torn. One case is undecidable: the last frame is
+//! unreadable, *and* its seal is unreadable too or was not written back before a power failure. The
+//! same applies if the last few frames are lost together with everything after them, as when the
+//! newest segment is truncated (truncation below its initial size is detected through its header).
+//! Ruling this out would require a second sync for every frame. A frame that has a valid checksum
+//! but cannot be decoded is never treated as torn.
 //!
-//! Frames name their segment's random salt and their own offset, so neither a stale block nor
-//! a copy of the log inside somebody's data passes for one. Segments are numbered, and each names
-//! the salt of the one before; the end of each says that there is a next. So a missing, exchanged
-//! or reordered segment is found out, also if it is the newest.
+//! A frame's header lists the logs that the frame modifies and has its own checksum. If only the
+//! payload is corrupt, only those logs are damaged. If the header is corrupt, all logs are damaged,
+//! including the configuration log and logs created later. **A damaged configuration log means that
+//! any log may be incomplete or missing.** Lost peer incarnations, which cannot be repaired, are
+//! also reported as damage to the configuration log. If the lost frame may have held the identity
+//! and no later identity record exists, opening fails with [`StoreError::IdentityUnreadable`].
 //!
-//! What the disk *refuses to read* may be a bad sector, or a path to the disk that is lost for a moment. So it is
-//! read again for some seconds before it is believed. When such a segment goes it is not removed but
-//! set aside, and named in the log; a later start removes it when nothing is damaged any more.
+//! Damage is reported at every start until the core drops the affected logs. Each segment that is
+//! started by an open or a checkpoint has a frame that records the known damage, so the corrupt
+//! segments themselves can be reclaimed like any other. The next checkpoint always removes a
+//! corrupt segment, however much of it is live, because the record of the repairing log drop could
+//! otherwise be reclaimed first. Damage records from before the latest checkpoint are ignored.
 //!
-//! # After a start
+//! Each frame records its segment's random salt and its own offset, so neither a stale block nor a
+//! copy of the log inside user data is mistaken for a frame. Segments are numbered, each records
+//! the salt of its predecessor, and each ends with a seal saying that it has a successor. This
+//! detects a missing, substituted or reordered segment, even the newest.
 //!
-//! Old segments are not written again, but for the mark that a next one exists. Every opening begins
-//! a new one. A last frame without proof is **written anew** into it and synced before it counts:
-//! it may stand in the system's memory only, left there by a killed process, or by a sync that
-//! failed (after which the system believes pages to be clean that never reached the disk, and
-//! no later sync says otherwise). For the same reason the first failed write or sync poisons the
-//! store: nothing later is written, every later completion carries the error.
+//! A read error (EIO) may be a bad sector or a transient loss of the path to the disk, so the read
+//! is retried for a few seconds. When a segment with read errors becomes obsolete, it is
+//! quarantined rather than removed, and its name is logged. A later start removes it once no damage
+//! remains.
 //!
-//! # Space
+//! # Recovery
 //!
-//! When a segment is full, or at opening, segments of which at most a quarter is live may go. If that
-//! frees enough, the next segment begins with a checkpoint: all the small state, the snapshots, the
-//! entries that are live in what goes, *carried over*, and the names of the older segments that are
-//! *kept*. All other entries stay where they are. So a checkpoint writes a quarter of what it frees at
-//! most and [`Options::carry_bytes_max`] besides the small state, however much the logs retain, and
-//! the segments hold at most four times what is live, beside what the bounds let wait.
+//! Every open starts a new segment. Old segments are never written again, except for the seal that
+//! marks a successor.
 //!
-//! It is written and synced under another name, renamed, the directory synced; only then are the
-//! segments removed that it does not keep, in any order. A crash leaves an unfinished file, or
-//! superfluous ones, and both are removed by the next opening.
+//! If the last frame is readable but has no proof, it is **rewritten** into the new segment and
+//! synced before it takes effect. It may exist only in the page cache, left there by a killed
+//! process or by a failed sync. After a failed sync the kernel marks pages as clean that never
+//! reached the disk, and later syncs do not report this. For the same reason, the first failed
+//! write or sync poisons the store: nothing more is written, and every later completion carries the
+//! error.
 //!
-//! A reader begins with the segments that the newest checkpoint keeps, each up to the frame with which
-//! it ended; one that is missing, or another, is damage. Segments between them may be gone, and with
-//! them whatever revoked something in a kept one. Nothing revoked comes back for all that:
+//! # Reclaiming space
 //!
-//! * the checkpoint begins with the list of the logs there are and the last entry of each. What is
-//!   beyond goes, and all but entries is said anew; the snapshots that follow take what is before.
-//! * Between the two every index has a live entry, either carried over or in a kept segment. The last
-//!   that was ever written at its index is the live one; so it is also the last that is read there.
-//! * Of a segment that is kept only the entries are read. So nothing else in it removes a live one, and
-//!   rot in what is said anew by the checkpoint damages nothing.
+//! When a segment is full, and at open, segments that are at most a quarter live become candidates
+//! for removal. If removing them frees enough space, the next segment starts with a checkpoint. It
+//! contains all metadata, the snapshots, the live entries of the removed segments (*carried over*),
+//! and the list of older segments that are *retained*. All other entries stay in place. A
+//! checkpoint therefore writes at most a quarter of what it frees, and at most
+//! [`Options::carry_bytes_max`] of entries. Apart from what these thresholds defer, the segments
+//! take at most four times the size of the live data.
 //!
-//! # Memory
+//! The checkpoint is written and synced under a temporary name and renamed, and the directory is
+//! synced. Only then are the obsolete segments removed, in any order. A crash leaves a temporary
+//! file or obsolete segments, which the next open removes.
 //!
-//! In memory are the small states and, for each entry and snapshot, where it lies: eight bytes an
-//! entry. At opening the terms, memberships and newest entries of a shard's log are read back, the
-//! configuration log whole; [`Reader`] reads entries back, each with its own checksum.
+//! Recovery starts with the segments that the newest checkpoint retains, reading each up to its
+//! recorded last frame. A missing or substituted one counts as damage. Segments between them may
+//! have been removed, along with operations that invalidated entries in a retained segment.
+//! Invalidated entries still cannot reappear:
+//!
+//! - The checkpoint starts with the list of existing logs and the last index of each. Other logs
+//!   and later entries are discarded, and the snapshots that follow discard earlier entries.
+//!   Everything except entries is restated.
+//! - Between the snapshot and the last index, every index has a live entry that is either carried
+//!   over or in a retained segment. The live entry is the last one ever written at its index, so it
+//!   is also the last one that recovery reads.
+//! - Only entries are applied from a retained segment. No other operation in it can remove a live
+//!   entry, and corruption in data that the checkpoint restates is harmless.
+//!
+//! # Memory use
+//!
+//! The store keeps the metadata and the location of each entry and snapshot in memory, at eight
+//! bytes per entry. At open it loads the whole configuration log and, for each shard's log, the
+//! terms, memberships and newest entries. [`Reader`] reads other entries on demand and verifies
+//! each one's checksum.
 
 mod checkpoint;
 mod directory;
@@ -149,22 +166,24 @@ use shared::Shared;
 use state::Place;
 use writer::Writer;
 
-/// Sizes and bounds. The defaults are for production; tests make everything small.
+/// Sizes and limits of the log store. The defaults are for production; tests use small values.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Options {
-    /// A segment is full at this size, in bytes; one frame that is larger gets one of its own.
+    /// The size in bytes at which a segment is full. A larger frame gets a segment of its own.
     pub segment_bytes: u64,
-    /// Zeros are written ahead in steps of this many bytes.
+    /// Segments are extended with zeros in steps of this many bytes.
     pub allocation_bytes: u64,
-    /// The most bytes of batches in one frame; a single larger batch makes a larger one.
+    /// Maximum bytes of batches in one frame. A single larger batch is written as a frame of its
+    /// own.
     pub group_bytes_max: usize,
-    /// No checkpoint that frees less than this, in bytes.
+    /// A checkpoint is written only if it frees at least this many bytes.
     pub checkpoint_bytes_min: u64,
-    /// A checkpoint carries over at most so many bytes of entries.
+    /// Maximum bytes of entries that one checkpoint carries over.
     pub carry_bytes_max: u64,
-    /// How much of each log of a shard is in memory when it is opened. The configuration log is whole.
+    /// How much of each shard's log is loaded at open. The configuration log is always loaded
+    /// completely.
     pub window: Window,
-    /// After so long without a batch the last one is sealed.
+    /// The last frame is sealed after this long without a new batch.
     pub seal_after: Duration,
 }
 
@@ -183,26 +202,26 @@ impl Default for Options {
 }
 
 impl Options {
-    /// How long the file is to be so that `end` fits in.
+    /// Returns the file size to allocate so that the data up to `end` fits.
     fn allocation(&self, end: u64) -> u64 {
         end.next_multiple_of(self.allocation_bytes.max(frame::BLOCK))
     }
 }
 
-/// The open store of a node. Dropping it writes what waits and ends in good order.
+/// A node's open log store. Dropping it writes the queued batches and closes it cleanly.
 pub struct Store {
-    // Before the directory, so that the lock goes last.
+    // Declared before `dir`, so that the writer is dropped before the lock is released.
     writer: Writer,
     shared: Arc<RwLock<Shared>>,
     findings: Vec<Finding>,
     dir: DataDir,
 }
 
-/// Opens the store of a data directory, made if need be: see [`DataDir::lock`] and
-/// [`DataDir::open`], which this does one after the other.
+/// Opens the log store in `dir`, creating it if necessary. Combines [`DataDir::lock`] and
+/// [`DataDir::open`].
 ///
 /// # Errors
-/// Those of both.
+/// As those two functions.
 pub fn open(
     dir: &Path,
     options: Options,
@@ -211,26 +230,26 @@ pub fn open(
     DataDir::lock(dir)?.open(options, complete)
 }
 
-/// Writes operations into the directory of a stopped node: [`DataDir::append_offline`].
+/// Locks a stopped node's directory and calls [`DataDir::append_offline`].
 ///
 /// # Errors
-/// See there, and [`DataDir::lock`].
+/// As that function and [`DataDir::lock`].
 pub fn append_offline(dir: &Path, ops: &[StorageOp]) -> Result<(), StoreError> {
     lock_existing(dir)?.append_offline(ops)
 }
 
-/// Moves the contents of a stopped node's directory aside: [`DataDir::move_aside`].
+/// Locks a stopped node's directory and calls [`DataDir::move_aside`].
 ///
 /// # Errors
-/// See there, and [`DataDir::lock`].
+/// As that function and [`DataDir::lock`].
 pub fn move_aside(dir: &Path) -> Result<Option<PathBuf>, StoreError> {
     lock_existing(dir)?.move_aside()
 }
 
-/// Gives a stopped node's directory to a new node: [`DataDir::new_identity`].
+/// Locks a stopped node's directory and calls [`DataDir::new_identity`].
 ///
 /// # Errors
-/// See there, and [`DataDir::lock`].
+/// As that function and [`DataDir::lock`].
 pub fn new_identity(dir: &Path) -> Result<(NodeId, Option<PathBuf>), StoreError> {
     lock_existing(dir)?.new_identity()
 }
@@ -251,77 +270,79 @@ impl Store {
         complete: impl FnMut(Completion) + Send + 'static,
     ) -> Result<Self, StoreError> {
         for finding in &findings {
-            tracing::error!(%finding, "part of the log store is unreadable");
+            tracing::error!(%finding, "log store corruption detected");
         }
         let shared = log.shared();
         let writer = Writer::start(log, options, complete)
-            .map_err(StoreError::io("start a thread for", dir.path()))?;
+            .map_err(StoreError::io("start the writer thread for", dir.path()))?;
         Ok(Self { writer, shared, findings, dir })
     }
 
-    /// Hands a batch over to be made durable behind all earlier ones; its [`Completion`] follows.
+    /// Queues a batch to be made durable after all earlier ones. Its [`Completion`] follows.
     ///
-    /// Never waits for the disk: a node whose disk is slow goes on hearing others, and answering them. What is
-    /// queued is bounded by what core has under way: a leader sends a log so much, and no more before that is durable.
+    /// This never waits for the disk, so a node with a slow disk stays responsive to its peers. The
+    /// queue is bounded by Raft's flow control: a leader limits how much unacknowledged data it
+    /// sends for each log.
     ///
     /// # Errors
-    /// [`StoreError::Closed`] if the writing thread has ended. Everything else, a bad batch
-    /// included, comes in the completion.
+    /// [`StoreError::Closed`] if the writer thread has exited. All other errors, including an
+    /// invalid batch, are reported in the completion.
     pub fn submit(&self, id: PersistId, ops: &[StorageOp]) -> Result<(), StoreError> {
         self.writer.submit(id, ops)
     }
 
-    /// How many batches wait to be taken by the writing thread.
+    /// Returns the number of batches that the writer thread has not taken yet.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.writer.waiting()
     }
 
-    /// Reads entries of a log back from the disk, those of `range` that are there, in order. Only
-    /// what is durable is seen.
+    /// Reads the existing, durable entries of `log` in `range`, in order.
     ///
     /// # Errors
-    /// [`StoreError::EntryUnreadable`] and [`StoreError::Io`].
+    /// [`StoreError::EntryUnreadable`] or [`StoreError::Io`].
     pub fn read_entries(&self, log: LogId, range: Range<Index>) -> Result<Vec<Entry>, StoreError> {
         self.reader().read(log, range, usize::MAX)
     }
 
-    /// Reads entries back from any thread.
+    /// Returns a reader that can be used from any thread.
     #[must_use]
     pub fn reader(&self) -> Reader {
         Reader { shared: Arc::clone(&self.shared) }
     }
 
-    /// What was found to be unreadable when the store was opened.
+    /// Returns the corruption that was found when the store was opened.
     #[must_use]
     pub fn findings(&self) -> &[Finding] {
         &self.findings
     }
 
-    /// The data directory.
+    /// Returns the path of the data directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Bytes that the log takes on the disk.
+    /// Returns the size of the log on disk in bytes.
     #[must_use]
     pub fn log_bytes(&self) -> u64 {
         read_shared(&self.shared).segments.values().map(|segment| segment.size).sum()
     }
 
-    /// Writes what waits, ends in good order, and returns the directory, still locked.
-    #[must_use = "dropping the directory lets go of its lock"]
+    /// Writes the queued batches, closes the store cleanly, and returns the directory, still
+    /// locked.
+    #[must_use = "dropping the directory releases its lock"]
     pub fn close(mut self) -> DataDir {
         self.writer.close();
         self.dir
     }
 }
 
-/// So many entries that lie one after the other are read at once.
+/// Maximum number of adjacent entries fetched with one read.
 const READ_TOGETHER_MAX: usize = 256;
 
-/// Reads entries of a store back. One that is used when the store is closed reads what it held.
+/// Reads entries from a store. It remains usable after the store is closed and then sees its final
+/// state.
 #[derive(Clone)]
 pub struct Reader {
     shared: Arc<RwLock<Shared>>,
@@ -334,11 +355,12 @@ impl std::fmt::Debug for Reader {
 }
 
 impl Reader {
-    /// Those entries of `range` that are there and durable, in order, with `bytes_max` bytes together
-    /// at most, but the first in any case; only those before the first that is unreadable.
+    /// Reads the existing, durable entries of `log` in `range`, in order. Stops before the total
+    /// exceeds `bytes_max`, but always returns the first entry. Also stops before an unreadable
+    /// entry.
     ///
     /// # Errors
-    /// [`StoreError::EntryUnreadable`], if that is the first of all, and [`StoreError::Io`].
+    /// [`StoreError::EntryUnreadable`] or [`StoreError::Io`] if the first entry cannot be read.
     pub fn read(
         &self,
         log: LogId,
@@ -352,7 +374,7 @@ impl Reader {
             let Some((_, first, segment)) = together.first() else { continue };
             let len = together.iter().map(|(_, place, _)| place.len).sum();
             let bytes = match segment.read_at(first.offset, len) {
-                // A bad sector takes only those along that lie on it.
+                // Retry one by one, so that a bad sector affects only the entries stored on it.
                 Err(_) if together.len() > 1 => each_alone(segment, together),
                 Err(_) if !entries.is_empty() => return Ok(entries),
                 read => read?,
@@ -364,7 +386,7 @@ impl Reader {
                 rest = behind;
                 match item::decode_entry(item) {
                     Some((of, entry)) if of == log && entry.index == *index => entries.push(entry),
-                    // Those before it can be had.
+                    // Return the intact entries that precede it.
                     _ if !entries.is_empty() => return Ok(entries),
                     _ => {
                         let path = segment.path.clone();
@@ -377,7 +399,7 @@ impl Reader {
     }
 }
 
-/// What can be read of items that lie one after the other; zeros for the others.
+/// Reads adjacent items one by one, substituting zeros for those that cannot be read.
 fn each_alone(segment: &Segment, together: &[(Index, Place, Segment)]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (_, place, _) in together {
@@ -388,7 +410,7 @@ fn each_alone(segment: &Segment, together: &[(Index, Place, Segment)]) -> Vec<u8
     bytes
 }
 
-/// A poisoned lock is as good as any: the writing thread leaves the state whole at every step.
+/// Ignores lock poisoning, because the writer thread keeps the state consistent at every step.
 fn read_shared(shared: &RwLock<Shared>) -> RwLockReadGuard<'_, Shared> {
     shared.read().unwrap_or_else(PoisonError::into_inner)
 }

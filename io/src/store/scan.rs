@@ -1,6 +1,6 @@
-//! Reading the log after a start: what is in it, where it ends, and whether something is missing.
+//! The recovery scan: reads the segments, finds the end of the log, and detects corruption.
 //!
-//! The reasoning is in the documentation of [`super`]; the words here are the same.
+//! The [module documentation](super) defines the terms and explains the reasoning.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -14,16 +14,16 @@ use super::item::{Change, Kept, Touched, decode_changes};
 use super::segment::{self, Patience, Read, Segment};
 use super::state::{Base, Damage, State};
 
-/// Something durable that cannot be read, in words for a person.
+/// Describes durable data that is corrupt or missing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
-    /// The file.
+    /// The segment file.
     pub path: PathBuf,
-    /// Where in it, in bytes.
+    /// The offset in bytes.
     pub offset: u64,
-    /// What is wrong.
+    /// A description of the problem.
     pub what: &'static str,
-    /// The logs known to be hit; `None`: it cannot be told which.
+    /// The affected logs, or `None` if they cannot be determined.
     pub logs: Option<Vec<LogId>>,
 }
 
@@ -32,18 +32,18 @@ impl std::fmt::Display for Finding {
         write!(f, "{} at byte {}: {}", self.path.display(), self.offset, self.what)?;
         match &self.logs {
             Some(logs) if logs.is_empty() => {
-                f.write_str("; it held the identity or starts of peers")
+                f.write_str("; affects the node identity or peer incarnations")
             }
-            None => f.write_str("; all logs are suspect"),
+            None => f.write_str("; all logs may be affected"),
             Some(logs) => {
                 let logs: Vec<String> = logs.iter().map(|log| log.0.to_string()).collect();
-                write!(f, "; it held changes of log {}", logs.join(", "))
+                write!(f, "; affects log {}", logs.join(", "))
             }
         }
     }
 }
 
-/// The last data frame, when nothing proves that it was ever synced.
+/// The last data frame, if nothing proves that it was synced.
 #[derive(Clone, Debug)]
 pub(super) struct Unproven {
     pub(super) payload: Vec<u8>,
@@ -52,41 +52,42 @@ pub(super) struct Unproven {
     pub(super) base: Base,
 }
 
-/// Where the last readable segment ends.
+/// The end of the last readable segment.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Tail {
     pub(super) header: SegmentHeader,
-    /// Where the frame after its last would stand.
+    /// The offset that follows its last frame.
     pub(super) offset: u64,
 }
 
-/// What was found.
+/// The result of scanning a log directory.
 pub(super) struct Scan {
-    /// Whose log it says it is.
+    /// The node id in the segment headers.
     pub(super) node: NodeId,
-    /// All but the unproven frame, applied.
+    /// The state after applying all frames except the unproven one.
     pub(super) state: State,
     pub(super) findings: Vec<Finding>,
-    /// Something of it is shown by the files themselves, and not by an earlier note alone.
+    /// Whether any corruption is visible in the files themselves, rather than known only from an
+    /// earlier damage record.
     pub(super) found_anew: bool,
-    /// Every segment from the last checkpoint on, and those that it keeps.
+    /// The segments from the last checkpoint onwards, and those that it retains.
     pub(super) segments: BTreeMap<u64, Segment>,
-    /// Other segments before it, left over by a crash.
+    /// Obsolete segments that a crash left behind.
     pub(super) leftovers: Vec<Segment>,
-    /// The number after the last frame.
+    /// The frame number that follows the last frame.
     pub(super) next_frame: u64,
-    /// The last frame, to be written anew; its number is `next_frame - 1`.
+    /// The last frame, if it must be rewritten. Its number is `next_frame - 1`.
     pub(super) unproven: Option<Unproven>,
-    /// `None` when the newest segment has no readable header.
+    /// `None` if the newest segment has no readable header.
     pub(super) tail: Option<Tail>,
-    /// Older segments that do not say that there is a later one, for a crash came between; and the number
-    /// of the frame that would be next in each.
+    /// Older segments that lack the seal marking a successor because of a crash, each with its next
+    /// frame number.
     pub(super) unmarked: Vec<(Tail, u64)>,
-    /// The first record that a later release has written, for all that is known: where it stands.
+    /// The location of the first frame that was presumably written by a newer release.
     pub(super) later: Option<(PathBuf, u64)>,
 }
 
-/// Reads all segments of `dir`; `None` if there are none.
+/// Scans all segments in `dir`. Returns `None` if there are none.
 pub(super) fn scan(fs: &dyn FileSystem, dir: &Path) -> Result<Option<Scan>, StoreError> {
     let names = fs.list(dir).map_err(StoreError::io("list", dir))?;
     let numbers: Vec<u64> = names.iter().filter_map(|name| segment::parse_name(name)).collect();
@@ -94,7 +95,7 @@ pub(super) fn scan(fs: &dyn FileSystem, dir: &Path) -> Result<Option<Scan>, Stor
     let mut patience = Patience::new(fs);
     for number in numbers {
         let mut segment = segment::open(fs, dir, number, false)?;
-        // A header that does not fit its file's name is as good as none.
+        // Treat a header that does not match its file name as missing.
         let header = segment.header(&mut patience)?.filter(|header| header.number == number);
         segment.salt = header.map_or(0, |header| header.salt);
         all.insert(number, (segment, header));
@@ -107,7 +108,7 @@ pub(super) fn scan(fs: &dyn FileSystem, dir: &Path) -> Result<Option<Scan>, Stor
     let Some(base) = all.iter().rev().find(|(_, s)| whole(s)).map(|(number, _)| *number) else {
         return Err(StoreError::IdentityUnreadable {
             dir: dir.to_owned(),
-            why: "no segment with a readable checkpoint is left".to_owned(),
+            why: "no segment has a readable checkpoint".to_owned(),
         });
     };
     let mut used = all.split_off(&base);
@@ -119,8 +120,10 @@ pub(super) fn scan(fs: &dyn FileSystem, dir: &Path) -> Result<Option<Scan>, Stor
     Scanner::new(dir, &used, base, kept, checkpoint, patience).run(used, leftovers).map(Some)
 }
 
-/// The older segments that a checkpoint keeps. If it cannot be read, the pass over it will tell: so it is given
-/// what was read here, if the disk refused any of it. Read once more it might be whole.
+/// Returns the older segments that a checkpoint retains, or an empty list if it is unreadable.
+///
+/// If there were read errors, also returns the data as read, which the main pass must use. A second
+/// read might succeed, and the pass would then not notice that the list was incomplete.
 fn kept_by(
     checkpoint: Option<&(Segment, Option<SegmentHeader>)>,
     patience: &mut Patience<'_>,
@@ -139,21 +142,21 @@ fn kept_by(
     Ok((said.unwrap_or_default(), refused.then_some(content.read)))
 }
 
-/// The pass over the segments from the last checkpoint on.
+/// The main pass over the retained segments and all segments from the last checkpoint onwards.
 struct Scanner<'a> {
     dir: &'a Path,
     headers: BTreeMap<u64, Option<SegmentHeader>>,
-    /// The segment with the last checkpoint.
+    /// The number of the segment with the last checkpoint.
     base: u64,
-    /// What that keeps of the segments before it, and where those end.
+    /// The earlier segments that the checkpoint retains. `ends` has the end frame of each.
     kept: Vec<Kept>,
     ends: BTreeMap<u64, u64>,
-    /// What was read of that segment before, if the disk refused part of it.
+    /// The checkpoint segment as first read, if that read had errors.
     checkpoint: Option<Read>,
     patience: Patience<'a>,
     state: State,
     findings: Vec<Finding>,
-    /// The files that show damage themselves.
+    /// The files in which corruption was found.
     shown: BTreeSet<PathBuf>,
     next_frame: u64,
     unproven: Option<Unproven>,
@@ -162,15 +165,16 @@ struct Scanner<'a> {
     later: Option<(PathBuf, u64)>,
 }
 
-/// What stands where a frame is expected.
+/// What was found at a position where a frame is expected.
 enum Found {
     Frame(FrameHeader, Vec<Change>),
     Seal {
         continues: bool,
     },
-    /// A header that is sound and a payload that is not.
+    /// An intact header with a corrupt payload.
     BadPayload(FrameHeader),
-    /// As it was written, and this program cannot read it. No torn write looks like that.
+    /// A frame with valid checksums that this release cannot decode. A torn write cannot look like
+    /// this.
     Undecodable(FrameHeader),
     Nothing,
 }
@@ -220,7 +224,7 @@ impl<'a> Scanner<'a> {
             match header {
                 Some(header) => self.segment(&mut segment, header)?,
                 None => {
-                    self.lose(&segment.path, 0, "the header of the segment is unreadable", None);
+                    self.lose(&segment.path, 0, "segment header is unreadable", None);
                     self.tail = None;
                 }
             }
@@ -230,7 +234,8 @@ impl<'a> Scanner<'a> {
             segments.insert(number, segment);
         }
         if self.tail.is_none() {
-            // How many frames the unreadable segment held is not known: far more than it can.
+            // The number of frames in the unreadable segment is unknown, so skip more than it could
+            // hold.
             self.next_frame += 1 << 32;
         }
         Ok(Scan {
@@ -248,21 +253,27 @@ impl<'a> Scanner<'a> {
         })
     }
 
-    /// A segment that is still needed, and is missing or another, shows here.
+    /// Detects retained segments that are missing or were substituted.
     fn check_kept(&mut self) {
         for Kept { number, salt, .. } in std::mem::take(&mut self.kept) {
             let path = segment::segment_path(self.dir, number);
             match self.headers.get(&number) {
-                None => self.lose(&path, 0, "a segment that is still needed is missing", None),
+                None => self.lose(&path, 0, "a required segment is missing", None),
                 Some(Some(header)) if header.salt != salt => {
-                    self.lose(&path, 0, "the segment is not the one that was kept", None);
+                    self.lose(
+                        &path,
+                        0,
+                        "segment does not match the one recorded in the checkpoint",
+                        None,
+                    );
                 }
                 Some(_) => {}
             }
         }
     }
 
-    /// The number of the frame after the last of a segment, if there is a later one that tells.
+    /// Returns the frame number that follows a segment's last frame, if the checkpoint or a later
+    /// segment records it.
     fn end_of(&self, number: u64) -> Option<u64> {
         if let Some(kept) = self.ends.get(&number) {
             return Some(*kept);
@@ -271,8 +282,8 @@ impl<'a> Scanner<'a> {
         later.filter_map(|(_, h)| h.as_ref()).map(|h| h.first_frame).next()
     }
 
-    /// A missing, exchanged or reordered segment shows here; of those before the last checkpoint not
-    /// all are there.
+    /// Detects a missing, substituted or reordered segment. Gaps before the last checkpoint are
+    /// expected.
     fn check_link(
         &mut self,
         segment: &Segment,
@@ -285,14 +296,14 @@ impl<'a> Scanner<'a> {
             return;
         };
         if number <= self.base {
-            // What is kept was compared with what the checkpoint says of it.
+            // Retained segments were already checked against the checkpoint.
         } else if before + 1 != number {
             let path = segment::segment_path(self.dir, before + 1);
-            self.lose(&path, 0, "the segment is missing", None);
+            self.lose(&path, 0, "segment is missing", None);
         } else if let (Some(before), Some(header)) = (before_header, header)
             && before.salt != header.previous_salt
         {
-            self.lose(&segment.path, 0, "the segment before it is not its own", None);
+            self.lose(&segment.path, 0, "segment does not follow the previous segment", None);
         }
         if let Some(header) = header {
             self.next_frame = header.first_frame;
@@ -307,7 +318,7 @@ impl<'a> Scanner<'a> {
         };
         segment.refused |= !read.refused.is_empty();
         let length = read.bytes.len() as u64;
-        // The next readable segment says how far the frames of the earlier ones go, durably.
+        // The next readable segment durably records where this segment's frames end.
         let end = self.end_of(header.number);
         let newest = self.headers.keys().next_back() == Some(&header.number);
         let content = Content { header, read, end, newest };
@@ -323,11 +334,12 @@ impl<'a> Scanner<'a> {
             Found::Seal { continues } => Some(continues),
             _ => None,
         };
-        // Of the others it is known how many frames they had. Said behind the frames: an identity among them,
-        // also in the last one, need not be the last that there was.
+        // Only the newest segment needs this check, because the others have a known frame count.
+        // Record the loss after applying the frames: an identity among them may not have been the
+        // latest.
         if newest && seal.is_none() && length < header.size {
             self.unproven = None;
-            self.lose(&segment.path, length, "the segment is shorter than it was made", None);
+            self.lose(&segment.path, length, "segment is truncated", None);
         }
         let tail = Tail { header, offset };
         if end == Some(self.next_frame) && seal != Some(true) {
@@ -337,7 +349,7 @@ impl<'a> Scanner<'a> {
         Ok(())
     }
 
-    /// Takes in what stands at `offset` and returns where to go on; `None` at the end.
+    /// Processes the frame at `offset`. Returns the offset of the next one, or `None` at the end.
     fn step(&mut self, segment: &Segment, content: &Content, offset: u64) -> Option<u64> {
         let expected = self.next_frame;
         let proven = || content.proves(expected, offset + BLOCK);
@@ -361,16 +373,20 @@ impl<'a> Scanner<'a> {
                 Some(next)
             }
             Found::BadPayload(frame) if content.refuses(frame.offset, frame.stride()) => {
-                Some(self.skip(segment, &frame, "the disk refuses to read part of a frame"))
+                Some(self.skip(segment, &frame, "disk read error within a frame"))
             }
             Found::BadPayload(frame) if proven() => {
-                Some(self.skip(segment, &frame, "the checksum of a frame fails"))
+                Some(self.skip(segment, &frame, "frame checksum mismatch"))
             }
             Found::Undecodable(frame) => {
                 self.later.get_or_insert_with(|| (segment.path.clone(), frame.offset));
-                Some(self.skip(segment, &frame, "this program cannot decode a frame that is whole"))
+                Some(self.skip(
+                    segment,
+                    &frame,
+                    "frame is intact but cannot be decoded by this release",
+                ))
             }
-            // The segment behind it is there, though its header cannot be read.
+            // The next segment exists, although its header is unreadable.
             Found::Seal { continues: true } if !content.newest && content.end.is_none() => None,
             Found::Seal { continues } if !proven() => {
                 if continues {
@@ -379,31 +395,33 @@ impl<'a> Scanner<'a> {
                 }
                 None
             }
-            // Nobody can say whether a frame stands there, and it may be the last that was synced.
+            // The block may have held a frame, possibly the last one that was synced.
             Found::Nothing if content.refuses(offset, BLOCK) => {
-                let what = "the disk refuses to read what stands where a frame may be";
+                let what = "disk read error where a frame may start";
                 self.lose(&segment.path, offset, what, None);
                 let next = content.valid_behind(offset + BLOCK, expected)?;
                 self.next_frame = next.number;
                 Some(next.offset)
             }
             _ if proven() => {
-                self.lose(&segment.path, offset, "a frame is missing or unreadable", None);
+                self.lose(&segment.path, offset, "frame is missing or corrupt", None);
                 let next = content.valid_behind(offset + BLOCK, expected)?;
                 self.next_frame = next.number;
                 Some(next.offset)
             }
-            // A torn or unsynced write, or the end: nothing behind it was ever synced.
+            // A torn write or the end of the log. Nothing after it was ever synced.
             _ => None,
         }
     }
 
-    /// Gives a frame up whose header says what is lost with it; returns where the next one is.
+    /// Records the loss of a frame whose header is intact, and returns the offset of the next
+    /// frame.
     fn skip(&mut self, segment: &Segment, frame: &FrameHeader, what: &'static str) -> u64 {
         let mut touched = frame.touched.clone();
         let mut is_needed = true;
         if frame.segment < self.base {
-            // Only its entries are still of use. The first frame of a checkpoint has none.
+            // Only the entries of a retained segment matter, and the first frame of a checkpoint
+            // has none.
             (touched.identity, touched.peers) = (false, false);
             let header = self.headers.get(&frame.segment).copied().flatten();
             is_needed = !header.is_some_and(|h| h.checkpoint && h.first_frame == frame.number);
@@ -415,8 +433,9 @@ impl<'a> Scanner<'a> {
         frame.offset + frame.stride()
     }
 
-    /// An earlier opening has found damage. It is told again, unless the files still show all of
-    /// it. What was noted before the last checkpoint is noted behind it anew, unless it was healed.
+    /// Applies a damage record from an earlier open, and reports it unless the scan has already
+    /// found all of that damage. Records from before the last checkpoint are ignored, because
+    /// unrepaired damage was recorded again after it.
     fn recall(&mut self, segment: &Segment, base: Base, offset: u64, noted: &Damage) {
         if base.segment < self.base {
             return;
@@ -424,7 +443,8 @@ impl<'a> Scanner<'a> {
         let shown = self.state.damage.clone();
         self.state.damage.merge(noted);
         if self.state.damage != shown {
-            let (path, what) = (segment.path.clone(), "what an older segment held was unreadable");
+            let (path, what) =
+                (segment.path.clone(), "corruption was found earlier in an older segment");
             let logs = (!noted.all).then(|| noted.named().collect());
             self.findings.push(Finding { path, offset, what, logs });
         }
@@ -439,32 +459,32 @@ impl<'a> Scanner<'a> {
     }
 }
 
-/// A segment in memory, and what the other segments say of it.
+/// A segment loaded into memory, with what the other segments record about it.
 struct Content {
     header: SegmentHeader,
     read: Read,
-    /// The first frame of the next readable segment.
+    /// The first frame number of the next readable segment.
     end: Option<u64>,
     newest: bool,
 }
 
 impl Content {
-    /// Whether the disk refuses to read any of so many bytes from `offset` on. A torn write can be
-    /// read.
+    /// Whether there was a read error in the `bytes` bytes at `offset`. A torn write does not cause
+    /// read errors.
     fn refuses(&self, offset: u64, bytes: u64) -> bool {
         self.read.refused.range(offset..offset + bytes).next().is_some()
     }
 
-    /// Whether something proves that the frame `number` was synced: another segment, this one's
-    /// header, or a readable frame at or behind `from`.
+    /// Whether there is proof that frame `number` was synced: a later segment, this segment's
+    /// header, or an intact frame header at or after offset `from`.
     fn proves(&self, number: u64, from: u64) -> bool {
         !self.newest
             || number < self.header.first_frame + self.header.born_with
             || self.valid_behind(from, number).is_some()
     }
 
-    /// The first frame header at or behind `from` that was written when frame `number` had been
-    /// synced.
+    /// Returns the first frame header at or after offset `from` that was written after frame
+    /// `number` was synced.
     fn valid_behind(&self, from: u64, number: u64) -> Option<FrameHeader> {
         let mut offset = from.next_multiple_of(BLOCK);
         while offset < self.read.bytes.len() as u64 {
@@ -477,7 +497,7 @@ impl Content {
         None
     }
 
-    /// What stands at `offset`, where frame `expected` should be.
+    /// Inspects `offset`, where frame `expected` should be.
     fn at(&self, offset: u64, expected: u64) -> Found {
         let found = FrameHeader::decode(&self.header, &self.read.bytes, offset);
         let Some(frame) = found.filter(|frame| frame.number == expected) else {

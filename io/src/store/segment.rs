@@ -1,4 +1,4 @@
-//! Segment files: their names, making them, reading them whole.
+//! Segment files: naming, opening, reading with retries, and preallocation.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,18 +12,18 @@ use super::error::StoreError;
 use super::frame::{BLOCK, SegmentHeader};
 use super::fs::{FileSystem, StoreFile, read_full, write_all};
 
-/// The longest segment that is read; a longer file is not ours.
+/// Maximum size of a segment that is read. The store never writes a larger file.
 const SEGMENT_BYTES_MAX: u64 = 1 << 33;
-/// Zeros are written in pieces of this size.
+/// Zeros are written in chunks of this size.
 const ZEROS: usize = 256 * 1024;
 
 const SUFFIX: &str = ".seg";
-/// A segment that has not got its name yet: worth nothing after a restart.
+/// The suffix of a segment under construction. Such files are removed at the next start.
 pub(super) const UNFINISHED: &str = ".seg.tmp";
-/// A segment that is needed no more, and that the disk refused to read when it was let go of.
+/// The suffix of an obsolete segment that was quarantined because of read errors.
 pub(super) const UNREAD: &str = ".seg.unread";
 
-/// What the disk refuses is read again after each of these: a path to it that is lost for a moment gives the
+/// Delays between retries after a read error. A transient loss of the path to the disk gives the
 /// same error as a bad sector.
 const PAUSES: [Duration; 4] = [
     Duration::from_millis(250),
@@ -37,20 +37,20 @@ const PAUSES: [Duration; 4] = [
 pub(super) struct Segment {
     pub(super) path: PathBuf,
     pub(super) file: Arc<dyn StoreFile>,
-    /// The size of the file in bytes, written zeros included.
+    /// The file size in bytes, including preallocated zeros.
     pub(super) size: u64,
-    /// Its salt; 0 if its header cannot be read.
+    /// The segment's salt, or 0 if its header is unreadable.
     pub(super) salt: u64,
-    /// The number of the frame after its last, once there is a later segment.
+    /// The frame number that follows its last frame. Valid once a later segment exists.
     pub(super) end: u64,
-    /// Something in it could not be read at the start, or it says that something was damaged.
+    /// Whether the recovery scan found corruption in it.
     pub(super) rotten: bool,
-    /// The disk refused to read part of it at the start. Whoever repairs the disk may find it whole.
+    /// Whether the recovery scan had read errors in it. It may be intact once the disk is repaired.
     pub(super) refused: bool,
 }
 
-/// The pauses that are left to one reading of the log. A path that is lost is lost to all segments, so that the
-/// pauses are counted for all of them together.
+/// The read retries that remain for one recovery scan. All segments share one budget, because a
+/// lost disk path affects them all.
 pub(super) struct Patience<'a> {
     fs: &'a dyn FileSystem,
     left: std::slice::Iter<'static, Duration>,
@@ -61,10 +61,10 @@ impl<'a> Patience<'a> {
         Self { fs, left: PAUSES.iter() }
     }
 
-    /// Waits until a file may be read again; `false` if that was done often enough.
+    /// Sleeps before a retry. Returns `false` if the budget is exhausted.
     fn wait(&mut self, path: &Path) -> bool {
         let Some(pause) = self.left.next() else { return false };
-        tracing::warn!(path = %path.display(), ?pause, "the disk refuses to read the log, which is tried again");
+        tracing::warn!(path = %path.display(), delay_ms = pause.as_millis(), "log segment read error; retrying");
         self.fs.pause(*pause);
         true
     }
@@ -78,19 +78,19 @@ pub(super) fn unfinished_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:016x}{UNFINISHED}"))
 }
 
-/// What a segment is called when it is set aside.
+/// Returns the path under which a segment is quarantined.
 pub(super) fn unread_path(segment: &Path) -> PathBuf {
     segment.with_extension(&UNREAD[1..])
 }
 
-/// The number that a segment's name says; `None` if it is not a segment's name.
+/// Parses a segment's number from its file name. Returns `None` for other files.
 pub(super) fn parse_name(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(SUFFIX)?;
     let plain = digits.len() == 16 && digits.bytes().all(|b| b.is_ascii_hexdigit());
     plain.then(|| u64::from_str_radix(digits, 16).ok()).flatten()
 }
 
-/// Opens a segment that exists.
+/// Opens an existing segment.
 pub(super) fn open(
     fs: &dyn FileSystem,
     dir: &Path,
@@ -103,22 +103,22 @@ pub(super) fn open(
     Ok(Segment { path, file, size, salt: 0, end: 0, rotten: false, refused: false })
 }
 
-/// What is in a segment.
+/// The contents of a segment.
 pub(super) struct Read {
-    /// The content; zeros where the disk refuses to read.
+    /// The bytes, with zeros in place of unreadable blocks.
     pub(super) bytes: Vec<u8>,
-    /// Where the blocks begin that it refuses.
+    /// The offsets of the blocks that had read errors.
     pub(super) refused: BTreeSet<u64>,
 }
 
-/// Whether the disk refuses to read just that, as it does with a bad sector.
+/// Whether `error` is EIO, as returned for a bad sector.
 fn is_refusal(error: &io::Error) -> bool {
     Errno::from_io_error(error) == Some(Errno::IO)
 }
 
 impl Segment {
-    /// The whole content. Where the disk refuses to read, and goes on refusing, that is told, not taken
-    /// for an empty place.
+    /// Reads the whole segment. Blocks that still fail after the retries are reported as such, so
+    /// that they are not mistaken for unused space.
     pub(super) fn read(&self, patience: &mut Patience<'_>) -> Result<Read, StoreError> {
         let too_long = || std::io::Error::from(std::io::ErrorKind::FileTooLarge);
         if self.size > SEGMENT_BYTES_MAX {
@@ -142,7 +142,7 @@ impl Segment {
         }
     }
 
-    /// Reads again what can be read.
+    /// Reads block by block to salvage everything that is readable.
     fn read_by_block(&self, mut bytes: Vec<u8>) -> Result<Read, StoreError> {
         let mut refused = BTreeSet::new();
         let blocks = bytes.chunks_mut(usize::try_from(BLOCK).unwrap_or(usize::MAX));
@@ -159,7 +159,7 @@ impl Segment {
         Ok(Read { bytes, refused })
     }
 
-    /// The header, if there is a sound one.
+    /// Reads the header. Returns `None` if it is corrupt or unreadable.
     pub(super) fn header(
         &mut self,
         patience: &mut Patience<'_>,
@@ -179,7 +179,7 @@ impl Segment {
         }
     }
 
-    /// Reads `len` bytes at `offset`; fewer if the file ends before.
+    /// Reads `len` bytes at `offset`, or fewer at the end of the file.
     pub(super) fn read_at(&self, offset: u64, len: u32) -> Result<Vec<u8>, StoreError> {
         let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
         let read = read_full(&*self.file, &mut bytes, offset);
@@ -196,8 +196,8 @@ impl Segment {
         self.file.sync().map_err(StoreError::io("sync", &self.path))
     }
 
-    /// Fills the file with zeros up to `size`, so that later syncs find nothing to change but
-    /// the blocks themselves. The next sync makes it durable.
+    /// Extends the file with zeros up to `size`, so that later syncs need not update its metadata.
+    /// The next sync makes this durable.
     pub(super) fn extend(&mut self, size: u64) -> Result<(), StoreError> {
         static NOTHING: [u8; ZEROS] = [0; ZEROS];
         while self.size < size {

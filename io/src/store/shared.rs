@@ -1,4 +1,5 @@
-//! What is durable, read back from where it lies.
+//! The store's durable state as seen by readers, and reconstruction of the core's recovered state
+//! from it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -11,17 +12,18 @@ use super::item::{decode_entry, decode_snapshot};
 use super::segment::Segment;
 use super::state::{Place, Placed, State};
 
-/// What is durable, and where: written by the log's thread after each sync, read by anyone.
+/// The durable state and the segments that hold it. The writer thread updates it after each sync,
+/// and any thread may read it.
 #[derive(Default)]
 pub(super) struct Shared {
     pub(super) state: State,
     pub(super) segments: BTreeMap<u64, Segment>,
-    /// How much of a shard's log is read back whole.
+    /// How much of each shard's log is loaded into memory at recovery.
     pub(super) window: Window,
 }
 
 impl Shared {
-    /// A segment is there, and what its first frames change has happened.
+    /// Adds a new segment and applies the changes of its initial frames.
     pub(super) fn begin(&mut self, segment: &Segment, number: u64, changes: &[Placed]) {
         for (base, changes) in changes {
             changes.iter().for_each(|change| self.state.apply(change, *base));
@@ -29,12 +31,12 @@ impl Shared {
         self.segments.insert(number, segment.clone());
     }
 
-    /// Nothing is in these segments any more: they are the caller's.
+    /// Removes obsolete segments and returns them, so that the caller can delete their files.
     pub(super) fn forget(&mut self, gone: &[u64]) -> Vec<Segment> {
         gone.iter().filter_map(|number| self.segments.remove(number)).collect()
     }
 
-    /// The content, read back: of shards' logs only the newest entries.
+    /// Reads back the state for the core. For a shard's log only the newest entries are loaded.
     pub(super) fn recovered(&self) -> Result<Recovered, StoreError> {
         let identity = self.state.identity.clone();
         let identity = identity.unwrap_or_else(|| Identity::new(NodeId(0)));
@@ -42,7 +44,8 @@ impl Shared {
         for log in self.state.logs.keys() {
             logs.insert(*log, self.recovered_log(*log)?);
         }
-        // A damaged log of which nothing is left, and the log that every node has.
+        // Also report damaged logs of which nothing is left, and the configuration log, which every
+        // node has.
         for log in self.state.damage.named().chain([LogId::CONFIGURATION]) {
             if self.state.damage.hits(log) {
                 logs.entry(log).or_default().damaged = true;
@@ -58,7 +61,7 @@ impl Shared {
             Some((_, place)) => self.snapshot(log, place)?,
             None => Snapshot::default(),
         };
-        // Core relies on entries without a gap; one can only come from a loss.
+        // The core requires contiguous entries. A gap can only result from corruption.
         let last = held.entries.last_after(snapshot.index);
         damaged |= held.entries.last().is_some_and(|held| held != last);
         let window = match log {
@@ -91,7 +94,7 @@ impl Shared {
         })
     }
 
-    /// What core needs to know of the entries after `base` and up to `last` without reading them.
+    /// Summarizes the entries after `base` and up to `last` that are not loaded into memory.
     fn on_disk(&self, log: LogId, base: Index, last: Index) -> Result<OnDisk, StoreError> {
         let mut found = OnDisk::default();
         let Some(held) = self.state.logs.get(&log).filter(|_| last > base) else {
@@ -110,7 +113,8 @@ impl Shared {
         Ok(found)
     }
 
-    /// Where the entries of a log lie, and the files that hold them.
+    /// Returns the location and segment of each entry in `range`, up to `bytes_max` but at least
+    /// one.
     pub(super) fn places(
         &self,
         log: LogId,
@@ -132,7 +136,7 @@ impl Shared {
         places
     }
 
-    /// The bytes of an item.
+    /// Reads the raw bytes of an item.
     pub(super) fn item(&self, place: Place) -> Result<Vec<u8>, StoreError> {
         match self.segments.get(&place.segment) {
             Some(segment) => segment.read_at(place.offset, place.len),

@@ -1,4 +1,4 @@
-//! What the store knows in memory: everything small, and of entries and snapshots where they lie.
+//! The store's in-memory state: all metadata, and the locations of entries and snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::entries::Entries;
 use super::item::{Change, Checkpoint, Span, Touched};
 
-/// Where an item lies on the disk.
+/// The location of an item on disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Place {
     pub(super) segment: u64,
@@ -18,13 +18,13 @@ pub(super) struct Place {
 }
 
 impl Place {
-    /// Whether `next` lies directly behind it.
+    /// Whether `next` starts exactly where this item ends.
     pub(super) fn is_followed_by(self, next: Self) -> bool {
         self.segment == next.segment && self.offset + u64::from(self.len) == next.offset
     }
 }
 
-/// Where the payload of a frame begins: spans are relative to it.
+/// The location of a frame's payload, to which item spans are relative.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Base {
     pub(super) segment: u64,
@@ -37,10 +37,10 @@ impl Base {
     }
 }
 
-/// What a frame changes, and where its payload begins.
+/// A frame's payload location and changes.
 pub(super) type Placed = (Base, Vec<Change>);
 
-/// One log.
+/// The state of one Raft log.
 #[derive(Clone, Default, Debug)]
 pub(super) struct LogState {
     pub(super) hard_state: HardState,
@@ -49,9 +49,10 @@ pub(super) struct LogState {
     pub(super) copy: Option<Generation>,
 }
 
-/// Which logs have lost something that was durable. Healed for a log only by dropping it. Lost
-/// starts of peers are never healed, and count as damage of the configuration log: without them
-/// a restored directory of a peer's may pass.
+/// The logs that have lost durable data. A log is repaired only by dropping it.
+///
+/// Lost peer incarnations are never repaired and count as damage to the configuration log, because
+/// without them a peer with a restored data directory could go undetected.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Damage {
     pub(super) all: bool,
@@ -71,13 +72,13 @@ impl Damage {
         self.all || self.peers || !self.logs.is_empty()
     }
 
-    /// The logs that are known to be hit.
+    /// The logs that are individually known to be damaged.
     pub(super) fn named(&self) -> impl Iterator<Item = LogId> + '_ {
         self.logs.iter().copied()
     }
 
-    /// Adds what was noted earlier. What was found anew meanwhile may hit logs that were healed
-    /// then.
+    /// Adds damage from an earlier record. Newly found damage takes precedence: it may affect logs
+    /// that the record lists as repaired.
     pub(super) fn merge(&mut self, noted: &Self) {
         if noted.all && !self.all {
             self.all = true;
@@ -95,11 +96,11 @@ impl Damage {
     }
 }
 
-/// The whole state, as the applied changes make it.
+/// The state that results from applying all changes.
 #[derive(Clone, Default, Debug)]
 pub(super) struct State {
     pub(super) identity: Option<Identity>,
-    /// An identity newer than the one at hand may have been lost.
+    /// Whether an identity newer than `identity` may have been lost.
     pub(super) identity_doubtful: bool,
     pub(super) peer_starts: BTreeMap<NodeId, Start>,
     pub(super) logs: BTreeMap<LogId, LogState>,
@@ -107,7 +108,8 @@ pub(super) struct State {
 }
 
 impl State {
-    /// Applies what an item does: the meaning of `Recovered::apply`, with places for contents.
+    /// Applies one change. Equivalent to `Recovered::apply`, but stores locations instead of
+    /// contents.
     pub(super) fn apply(&mut self, change: &Change, base: Base) {
         match change {
             Change::Identity(identity) => {
@@ -120,7 +122,8 @@ impl State {
             Change::HardState(log, state) => self.log(*log).hard_state = *state,
             Change::Entry(log, mark, span) => {
                 let held = self.log(*log);
-                // The log was begun anew, and what said so is lost: what was before is over.
+                // The log was recreated and the record of that is lost, so discard its earlier
+                // contents.
                 if held.snapshot.is_some_and(|(index, _)| index >= mark.index) {
                     held.snapshot = None;
                     held.entries = Entries::default();
@@ -155,9 +158,10 @@ impl State {
         }
     }
 
-    /// Applies what a segment says that a later checkpoint has kept for its entries. What revoked or followed
-    /// the rest of it may be gone, and that checkpoint says all the rest anew. It says which entries there
-    /// are, too; where each of those lies was said last by a segment that was kept, or by itself.
+    /// Applies a change from a segment that a later checkpoint retains. Only entry locations
+    /// matter: operations that superseded its other changes may have been reclaimed, and the
+    /// checkpoint restates everything else, including which entries exist. The latest location of
+    /// each such entry is in a retained segment or in the checkpoint.
     pub(super) fn apply_kept(&mut self, change: &Change, base: Base) {
         match change {
             Change::Entry(log, mark, span) | Change::Carried(log, mark, span) => {
@@ -168,8 +172,9 @@ impl State {
         }
     }
 
-    /// What older segments say that is not true any more is over: what revoked it may be gone. All
-    /// but entries is said anew behind this.
+    /// Discards the logs and entries that the checkpoint does not list, because the operations that
+    /// removed them may have been reclaimed. The rest of the checkpoint restates everything except
+    /// entries.
     fn keep_only(&mut self, checkpoint: &Checkpoint) {
         let mut before = std::mem::take(&mut self.logs);
         for (log, last) in &checkpoint.logs {
@@ -179,7 +184,7 @@ impl State {
         }
     }
 
-    /// Notes that something durable which changed `touched` cannot be read.
+    /// Records the loss of durable data that modified `touched`.
     pub(super) fn lose(&mut self, touched: &Touched) {
         self.identity_doubtful |= touched.identity;
         if touched.everything {
@@ -190,14 +195,14 @@ impl State {
         self.damage.logs.extend(touched.logs.iter().copied());
     }
 
-    /// The logs that have lost something, as far as there is anything of them.
+    /// Returns the damaged logs that exist or are individually known to be damaged.
     pub(super) fn damaged_logs(&self) -> BTreeSet<LogId> {
         let held = self.logs.keys().copied().filter(|log| self.damage.hits(*log));
         held.chain(self.damage.named()).collect()
     }
 
-    /// Bytes that a checkpoint writes in any case: an estimate that counts every snapshot in full and
-    /// a small sum for everything else.
+    /// Estimates the fixed cost of a checkpoint in bytes: all snapshots plus a small constant for
+    /// each other record.
     pub(super) fn small_bytes(&self) -> u64 {
         const SMALL: u64 = 64;
         let starts = self.identity.as_ref().map_or(0, |identity| identity.starts.len() as u64);
@@ -209,7 +214,7 @@ impl State {
         sum
     }
 
-    /// Bytes of entries in each segment that holds any.
+    /// Returns the bytes of live entries in each segment that has any.
     pub(super) fn live_bytes(&self) -> BTreeMap<u64, u64> {
         let mut live = BTreeMap::new();
         for log in self.logs.values() {

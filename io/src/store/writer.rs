@@ -1,4 +1,4 @@
-//! The thread that writes: everything that waits goes out with one write and one sync.
+//! The writer thread, which group-commits all queued batches with one write and one sync.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -13,17 +13,16 @@ use super::item::Batch;
 use super::log::Log;
 use crate::lull::Lull;
 
-/// A batch is durable, or never will be.
+/// The outcome of a submitted batch: it is durable, or it has failed.
 #[derive(Debug, Clone)]
 pub struct Completion {
-    /// The batch.
+    /// The batch's id.
     pub id: PersistId,
-    /// After the first error all later batches fail too.
+    /// The result. After the first error, all later batches fail too.
     pub result: Result<(), StoreError>,
 }
 
-/// What waits to be written. A batch that could not be encoded waits in its turn, too: nothing
-/// behind it may become durable.
+/// A queued batch. One that failed to encode is queued too, so that no later batch becomes durable.
 struct Waiting {
     id: PersistId,
     batch: Result<Batch, StoreError>,
@@ -38,13 +37,13 @@ impl Waiting {
 #[derive(Default)]
 struct Queue {
     waiting: VecDeque<Waiting>,
-    /// No more is taken; the thread ends when all that waits is written.
+    /// No further batches are accepted, and the thread exits once the queue is empty.
     closing: bool,
-    /// The thread has ended.
+    /// The thread has exited.
     ended: bool,
 }
 
-/// Queue and thread.
+/// The handle to the writer thread and its queue.
 pub(super) struct Writer {
     gate: Arc<Gate>,
     thread: Option<JoinHandle<()>>,
@@ -57,7 +56,8 @@ struct Gate {
 }
 
 impl Writer {
-    /// Starts the thread. `complete` is called on it for every batch, in order, and must not block.
+    /// Starts the thread. It calls `complete` for every batch, in order, so `complete` must not
+    /// block.
     pub(super) fn start(
         log: Log,
         options: Options,
@@ -72,7 +72,7 @@ impl Writer {
         Ok(Self { gate, thread: Some(thread) })
     }
 
-    /// Takes a batch.
+    /// Encodes and queues a batch.
     pub(super) fn submit(&self, id: PersistId, ops: &[StorageOp]) -> Result<(), StoreError> {
         let batch = Batch::encode(ops).map_err(|why| StoreError::BadBatch { id, why });
         let waiting = Waiting { id, batch };
@@ -86,17 +86,17 @@ impl Writer {
         Ok(())
     }
 
-    /// How many batches wait or are being written.
+    /// Returns the number of batches that the thread has not taken yet.
     pub(super) fn waiting(&self) -> usize {
         self.gate.lock().waiting.len()
     }
 
-    /// Writes what waits, says on the disk that it ended in good order, and ends the thread.
+    /// Writes the queued batches, seals the log, and joins the thread.
     pub(super) fn close(&mut self) {
         self.gate.lock().closing = true;
         self.gate.work.notify_one();
         if let Some(thread) = self.thread.take() {
-            // A panic of the callback has been reported by the thread itself.
+            // If the callback panicked, the thread has already printed the panic.
             let _ = thread.join();
         }
     }
@@ -109,7 +109,7 @@ impl Drop for Writer {
 }
 
 impl Queue {
-    /// Takes from the front as much as goes into one frame, at least one batch.
+    /// Dequeues as many batches as fit in one frame, and at least one if there is any.
     fn take_group(&mut self, options: &Options) -> Vec<Waiting> {
         let mut group: Vec<Waiting> = Vec::new();
         let mut bytes = 0;
@@ -129,8 +129,8 @@ impl Gate {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for work. `None`: nothing came for a while, and the log should be sealed.
-    /// An empty group: closing.
+    /// Waits for batches. Returns `None` if the log has been idle long enough to be sealed, and an
+    /// empty group when closing.
     fn next(&self, sealed: bool, lull: &mut Lull) -> Option<Vec<Waiting>> {
         let began = Instant::now();
         lull.look(began, || (!self.lock().waiting.is_empty()).then_some(()));
@@ -154,7 +154,7 @@ impl Gate {
     }
 }
 
-/// Marks the queue as ended however the thread ends, so that nobody gives it more.
+/// Marks the queue as ended when the thread exits, even by a panic, so that later submissions fail.
 struct Ended<'a>(&'a Gate);
 
 impl Drop for Ended<'_> {
@@ -170,7 +170,7 @@ fn run(gate: &Gate, mut log: Log, mut complete: impl FnMut(Completion)) {
     let mut whole = Batch::default();
     loop {
         let Some(group) = gate.next(sealed, &mut lull) else {
-            // A failure is kept by the log and told to the next batch.
+            // A failure poisons the log and is reported to the next batch.
             let _ = log.seal(false);
             sealed = true;
             continue;
@@ -182,11 +182,11 @@ fn run(gate: &Gate, mut log: Log, mut complete: impl FnMut(Completion)) {
         sealed = false;
     }
     if let Err(error) = log.seal(true) {
-        tracing::error!(%error, "the log store could not be closed in good order");
+        tracing::error!(%error, "cannot close the log store cleanly");
     }
 }
 
-/// Writes the batches of a group up to the first that is bad, and tells how it went.
+/// Writes a group's batches up to the first invalid one, and completes all of them.
 fn write_group(
     log: &mut Log,
     group: Vec<Waiting>,
@@ -211,7 +211,7 @@ fn write_group(
             Err(error) => error,
             Ok(batch) => match log.append(&batch) {
                 Err(error) => error,
-                // Cannot be: the bad batch before it has poisoned the log.
+                // Unreachable: the invalid batch before this one has poisoned the log.
                 Ok(()) => StoreError::Closed,
             },
         };

@@ -1,4 +1,4 @@
-//! Connections over slow links, and over streams that keep something back.
+//! Tests of connections over slow links and over streams that buffer writes.
 
 use std::net::Ipv4Addr;
 use std::pin::Pin;
@@ -18,14 +18,14 @@ use super::*;
 
 const MIB: usize = 1024 * 1024;
 
-/// The one long value of a message, beside which there is a little more. A text, for that is read in one go:
-/// without optimization a BLOB keeps the thread, which both ends share here, for longer than a client waits
-/// for a sign of life.
+/// A value that nearly fills a message. It is text because text decodes in one step. In a debug
+/// build, decoding a BLOB of this size would block the thread, which client and server share here,
+/// for longer than the client's ping timeout.
 fn long() -> String {
     "x".repeat(4 * MIB - 1024)
 }
 
-/// What a server says to a client: to each read there is one long value.
+/// A fake server's response. Every read returns one large value.
 fn answer(message: ToServer) -> ToClient {
     let (id, kind) = match message {
         ToServer::Ping(number) => return ToClient::Pong(number),
@@ -55,7 +55,7 @@ async fn serve(stream: TcpStream) {
     }
 }
 
-/// Passes on a MiB a second.
+/// Forwards data at 1 MiB/s.
 async fn carry(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) {
     let mut part = vec![0; MIB / 32];
     while let Ok(length @ 1..) = from.read(&mut part).await {
@@ -69,13 +69,13 @@ async fn carry(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin
 
 fn listening() -> tokio::net::TcpListener {
     let socket = TcpSocket::new_v4().unwrap();
-    // What waits at the relay has not come through the slow link yet.
+    // Keep the buffer small: data buffered at the relay has not crossed the slow link yet.
     socket.set_recv_buffer_size(32 * 1024).unwrap();
     socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
     socket.listen(16).unwrap()
 }
 
-/// A client, and between it and its server a link that takes a MiB a second.
+/// Connects a client to a fake server through a link of 1 MiB/s.
 async fn over_a_slow_link() -> Client {
     let (server, relay) = (listening(), listening());
     let (there, here) = (server.local_addr().unwrap(), relay.local_addr().unwrap());
@@ -97,7 +97,7 @@ async fn over_a_slow_link() -> Client {
 }
 
 #[tokio::test]
-async fn a_long_answer_comes_over_a_slow_link() {
+async fn large_response_completes_over_a_slow_link() {
     let client = over_a_slow_link().await;
     let statements = vec![Statement::new("SELECT content FROM file")];
     let done = client.run(statements, Kind::Read(Reading::Local)).await.unwrap();
@@ -105,12 +105,12 @@ async fn a_long_answer_comes_over_a_slow_link() {
 }
 
 #[tokio::test]
-async fn a_long_request_goes_over_a_slow_link() {
+async fn large_request_completes_over_a_slow_link() {
     let client = over_a_slow_link().await;
     client.execute("INSERT INTO file (content) VALUES (?)", (long(),)).await.unwrap();
 }
 
-/// Keeps what is written until it is flushed, as TLS does with the end of it when the socket is full.
+/// A stream that buffers writes until it is flushed, as TLS does when the socket is full.
 struct Keeps {
     inner: DuplexStream,
     kept: BytesMut,
@@ -152,8 +152,8 @@ impl AsyncWrite for Keeps {
 }
 
 #[tokio::test]
-async fn nothing_of_what_is_sent_stays_behind_until_the_next() {
-    // Less than a message has room on the way.
+async fn every_message_is_flushed() {
+    // The pipe is smaller than one message.
     let (inner, there) = tokio::io::duplex(16);
     let token = Some("secret".to_owned());
     let (send, outgoing) = mpsc::unbounded_channel();
@@ -162,10 +162,12 @@ async fn nothing_of_what_is_sent_stays_behind_until_the_next() {
     tokio::spawn(async move { talk(ConnectionId(1), stream, token, outgoing, &arrive).await });
     let patience = Duration::from_secs(10);
     let mut incoming = Incoming::<_, Hello>::new(there, HELLO_BYTES_MAX);
-    let hello = tokio::time::timeout(patience, incoming.next()).await.expect("all of it comes");
+    let hello =
+        tokio::time::timeout(patience, incoming.next()).await.expect("the whole hello arrives");
     assert_eq!(hello.unwrap().unwrap().token.as_deref(), Some("secret"));
     send.send(ToServer::Ping(5)).unwrap();
     let mut incoming = incoming.then::<ToServer>(REQUEST_BYTES_MAX);
-    let ping = tokio::time::timeout(patience, incoming.next()).await.expect("all of it comes");
+    let ping =
+        tokio::time::timeout(patience, incoming.next()).await.expect("the whole ping arrives");
     assert_eq!(ping.unwrap().unwrap(), ToServer::Ping(5));
 }

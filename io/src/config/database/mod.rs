@@ -1,4 +1,5 @@
-//! The database JSON (`default-distributed-db-config.json`), the union of OrientDB's versions.
+//! The database configuration file (`default-distributed-db-config.json`). Accepts the keys of all
+//! OrientDB versions.
 
 mod read;
 mod rules;
@@ -13,14 +14,13 @@ use super::file;
 use super::hazelcast::At;
 use super::note::{Note, Notes};
 
-/// What a database JSON says.
+/// A parsed database configuration file. Defaults are given in parentheses.
 ///
-/// The file calls `clusters` what Quorate calls shards; only the reader says so. Words are
-/// compared without regard to case, keys with it. A key that no version of OrientDB has is
-/// ignored with a note.
+/// The file's `clusters` are Quorate's shards. Keys are case-sensitive; keyword values are not.
+/// Unknown keys are ignored with a [`Note`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DatabaseConfig {
-    /// `autoDeploy` (true): whether a joining node downloads the databases by itself.
+    /// `autoDeploy` (true): whether a joining node downloads the databases automatically.
     pub auto_deploy: bool,
     /// `executionMode` (undefined).
     pub execution_mode: ExecutionMode,
@@ -32,45 +32,47 @@ pub struct DatabaseConfig {
     pub read_your_writes: bool,
     /// `newNodeStrategy` (static).
     pub new_node_strategy: Registration,
-    /// `servers`: roles by name; `*` is for all others (master). A server named here is static.
+    /// `servers`: the role of each server by name, with `*` for all others (master). A server
+    /// listed here is static.
     pub servers: BTreeMap<String, Role>,
-    /// `dataCenters`, by name: clients prefer the servers of their own.
+    /// `dataCenters`, by name. Clients prefer servers in their own data center.
     pub data_centers: BTreeMap<String, DataCenter>,
-    /// `clusters`: rules by name; `*` is for those that are not named.
+    /// `clusters`: the rules of each shard by name, with `*` for all others.
     pub shards: BTreeMap<String, ShardRules>,
     /// `version` (0).
     pub version: u64,
-    /// `autoRemoveOfflineServers`, if the file says it: Quorate's own key, since OrientDB has it
-    /// among the settings of the server.
+    /// `autoRemoveOfflineServers`, if present. This key is a Quorate extension; in OrientDB it is a
+    /// server setting.
     pub auto_remove: Option<At<AutoRemove>>,
 }
 
-/// `executionMode`: when a write is answered.
+/// `executionMode`: when a write is acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ExecutionMode {
-    /// `undefined`: as `synchronous`, unless the client asks otherwise.
+    /// `undefined`: like `synchronous`, unless the client requests otherwise.
     #[default]
     Undefined,
-    /// `synchronous`: when as many copies as `writeQuorum` says are durable.
+    /// `synchronous`: once it is durable on `writeQuorum` copies.
     Synchronous,
-    /// `asynchronous`: when the log commits, without waiting for a larger write quorum.
+    /// `asynchronous`: once it is committed in the Raft log, even if the write quorum is larger.
     Asynchronous,
 }
 
 /// `readQuorum` or `writeQuorum`: how many copies must take part.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum QuorumRule {
-    /// So many, 1 to 64.
+    /// A fixed number from 1 to 64.
     Count(u32),
     /// `majority`: N/2+1 of the masters.
     Majority,
     /// `all` masters.
     All,
-    /// `localDataCenter`: a majority of the masters of the owner's data centre.
+    /// `localDataCenter`: in OrientDB, a majority of the masters in the local data center. Quorate
+    /// treats it as `majority`.
     LocalDataCenter,
 }
 
-/// A data centre.
+/// An entry of `dataCenters`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DataCenter {
     /// `writeQuorum` (majority).
@@ -79,10 +81,12 @@ pub struct DataCenter {
     pub servers: Vec<String>,
 }
 
-/// Rules of one shard; `None` and an empty list: as `*`, or else as the file's top level, says.
+/// The rules of one shard. `None` or an empty list inherits from `*`, and then from the top level
+/// of the file.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ShardRules {
-    /// `servers`: who holds a copy, the owner first unless `owner` is set.
+    /// `servers`: the servers that hold a copy. The first is the preferred owner unless `owner` is
+    /// set.
     pub servers: Vec<Placement>,
     /// `owner`.
     pub owner: Option<String>,
@@ -97,31 +101,32 @@ pub struct ShardRules {
 /// An entry of a shard's `servers`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Placement {
-    /// The server of that name.
+    /// The server with this name.
     Server(String),
-    /// `<NEW_NODE>`: every joining server is inserted before it.
+    /// `<NEW_NODE>`: each joining server is inserted at this position.
     NewNode,
 }
 
-/// What holds for one shard, all defaults applied.
+/// The rules of one shard after inheritance and defaults are applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EffectiveRules {
-    /// Who holds a copy.
+    /// The servers that hold a copy.
     pub servers: Vec<Placement>,
-    /// The preferred owner: `owner`, or else the first server named.
+    /// The preferred owner: `owner` if set, otherwise the first named server.
     pub owner: Option<String>,
-    /// Whether the owner is static: set by `owner`, kept even while that server is away.
+    /// Whether the owner was set explicitly with `owner`. A static owner is kept even while it is
+    /// down.
     pub owner_is_static: bool,
     /// How many copies must be durable before a write is acknowledged.
     pub write_quorum: QuorumRule,
-    /// How many must agree on a read.
+    /// How many copies must agree on a read.
     pub read_quorum: QuorumRule,
     /// Whether a client sees its own writes.
     pub read_your_writes: bool,
 }
 
 impl Default for DatabaseConfig {
-    /// What holds without a file: as the file that OrientDB 2.2 ships.
+    /// The configuration used without a file, equal to the file that OrientDB 2.2 ships.
     fn default() -> Self {
         let every = ShardRules { servers: vec![Placement::NewNode], ..ShardRules::default() };
         Self {
@@ -144,18 +149,18 @@ impl Default for DatabaseConfig {
 }
 
 impl DatabaseConfig {
-    /// Reads the file at `path`.
+    /// Reads and parses the file at `path`.
     ///
     /// # Errors
-    /// [`ConfigError`]: unreadable, beyond a bound, or wrong.
+    /// [`ConfigError`] if the file is unreadable, exceeds a limit or is invalid.
     pub fn load(path: &Path) -> Result<(Self, Vec<Note>), ConfigError> {
         Self::parse(&path.display().to_string(), &file::read(path)?)
     }
 
-    /// Reads `bytes`, which messages call `name`.
+    /// Parses `bytes`. `name` is the file name used in messages. Does not panic on any input.
     ///
     /// # Errors
-    /// [`ConfigError`]: beyond a bound, or wrong. Never panics, whatever the bytes.
+    /// [`ConfigError`] if the input exceeds a limit or is invalid.
     pub fn parse(name: &str, bytes: &[u8]) -> Result<(Self, Vec<Note>), ConfigError> {
         let text = file::text(name, bytes)?;
         let mut notes = Notes::default();
@@ -164,8 +169,9 @@ impl DatabaseConfig {
         Ok((config, notes.finish()))
     }
 
-    /// The cluster-wide defaults that a founder takes from this file. `auto_remove` is used where
-    /// the file says nothing; `expect` is 0 for no expectation.
+    /// Returns the cluster-wide defaults that apply if this node bootstraps the cluster.
+    /// `auto_remove` is used if the file has no such setting. `expect` is the expected number of
+    /// servers, or 0 for none.
     #[must_use]
     pub fn defaults(&self, auto_remove: Option<AutoRemove>, expect: u32) -> Defaults {
         let here = self.auto_remove.as_ref().map(|at| at.value);
@@ -177,9 +183,11 @@ impl DatabaseConfig {
         }
     }
 
-    /// What holds for the shard `name`: its own rules, then those of `*`, then the top level's.
-    /// Quorums and `readYourWrites` are taken one by one. Servers and owner belong together: they
-    /// come from `*` only if the shard names neither.
+    /// Returns the effective rules of shard `name`: its own, then those of `*`, then those of the
+    /// top level.
+    ///
+    /// The quorums and `readYourWrites` are inherited individually. `servers` and `owner` are
+    /// inherited together, and only if the shard sets neither.
     #[must_use]
     pub fn effective(&self, name: &str) -> EffectiveRules {
         let nothing = ShardRules::default();

@@ -1,4 +1,4 @@
-//! From JSON to [`DatabaseConfig`]. The only place that says `clusters`.
+//! Converts parsed JSON to a [`DatabaseConfig`], translating OrientDB's `clusters` to shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,10 +15,10 @@ use super::{DataCenter, DatabaseConfig, ExecutionMode, Placement, QuorumRule, Sh
 type Result<T> = std::result::Result<T, ConfigError>;
 
 const QUORUM: &str = "a number from 1 to 64, \"majority\", \"all\" or \"localDataCenter\"";
-const SERVER: &str = "a server's name: 1 to 64 letters, digits, - or _";
+const SERVER: &str = "a server name (1 to 64 letters, digits, - or _)";
 const OBJECT: &str = "an object: {\"name\": value, …}";
 const LIST: &str = "a list: [value, …]";
-const OLD: &str = "is ignored: OrientDB has no such setting since 2.2";
+const OLD: &str = "ignored: this setting was removed in OrientDB 2.2";
 const KEYS: [&str; 12] = [
     "autoDeploy",
     "executionMode",
@@ -34,7 +34,7 @@ const KEYS: [&str; 12] = [
     "owner",
 ];
 
-/// A value with its path.
+/// A JSON value with its path in the file.
 struct Field<'a> {
     file: &'a str,
     path: String,
@@ -68,7 +68,8 @@ pub(super) fn database(file: &str, json: &Json, notes: &mut Notes) -> Result<Dat
         Some(place) if config.data_centers.is_empty() => Err(ConfigError::value(
             place,
             "localDataCenter",
-            "a number from 1 to 64, \"majority\" or \"all\"; or this one, with \"dataCenters\"",
+            "a number from 1 to 64, \"majority\" or \"all\" (\"localDataCenter\" requires \
+             \"dataCenters\")",
         )),
         _ => Ok(config),
     }
@@ -76,7 +77,7 @@ pub(super) fn database(file: &str, json: &Json, notes: &mut Notes) -> Result<Dat
 
 impl<'a> Field<'a> {
     fn place(&self) -> Place {
-        let path = if self.path.is_empty() { "the file".to_owned() } else { self.path.clone() };
+        let path = if self.path.is_empty() { "top level".to_owned() } else { self.path.clone() };
         Place { file: self.file.to_owned(), line: self.json.line, path }
     }
 
@@ -112,7 +113,7 @@ impl<'a> Field<'a> {
         Ok(value)
     }
 
-    /// The text in lower case: words are compared without regard to case.
+    /// Returns a string value in lower case, because keywords are case-insensitive.
     fn word(&self) -> Option<String> {
         let Kind::Text(text) = &self.json.kind else { return None };
         Some(text.trim().to_ascii_lowercase())
@@ -133,8 +134,11 @@ impl<'a> Field<'a> {
 
 fn unknown(name: &str, field: &Field<'_>, notes: &mut Notes) {
     match KEYS.iter().find(|key| **key != name && key.eq_ignore_ascii_case(name)) {
-        Some(key) => notes.warn(field.place(), format!("is ignored: write this key as {key:?}")),
-        None => notes.info(field.place(), "is ignored: it has no meaning here"),
+        Some(key) => notes.warn(
+            field.place(),
+            format!("ignored: keys are case-sensitive; did you mean {key:?}?"),
+        ),
+        None => notes.info(field.place(), "ignored: not used by Quorate"),
     }
 }
 
@@ -147,11 +151,12 @@ fn execution_mode(field: &Field<'_>) -> Result<ExecutionMode> {
     }
 }
 
-/// Places that say `localDataCenter` are gathered: whether it is allowed is known at the end.
+/// Parses a quorum. Uses of `localDataCenter` are collected in `local`, because they can be
+/// validated only after `dataCenters` has been read.
 fn quorum(field: &Field<'_>, local: &mut Vec<Place>, notes: &mut Notes) -> Result<QuorumRule> {
     if let Some(number) = field.integer() {
         if number == 0 {
-            notes.warn(field.place(), "is 0 and counts as 1: no quorum is below one copy");
+            notes.warn(field.place(), "a quorum of 0 is treated as 1");
             return Ok(QuorumRule::Count(1));
         }
         let most = Configuration::SERVERS_MAX;
@@ -230,7 +235,8 @@ fn data_centers(field: &Field<'_>, notes: &mut Notes) -> Result<BTreeMap<String,
     if !all.is_empty() {
         notes.warn(
             field.place(),
-            "tells clients which servers are near; quorums count all masters, wherever they are",
+            "used only to route clients to nearby servers; quorums count the masters of all data \
+             centers",
         );
     }
     Ok(all)
@@ -271,19 +277,19 @@ fn placements(field: &Field<'_>, notes: &mut Notes) -> Result<Vec<Placement>> {
         let placement = match item.word().as_deref() {
             Some("<new_node>") => Placement::NewNode,
             _ => Placement::Server(
-                item.server().map_err(|_| item.refused(format!("<NEW_NODE>, or {SERVER}")))?,
+                item.server().map_err(|_| item.refused(format!("<NEW_NODE> or {SERVER}")))?,
             ),
         };
         if seen.insert(placement.clone()) {
             all.push(placement);
         } else {
-            notes.warn(item.place(), "is named twice in this list; once is enough");
+            notes.warn(item.place(), "ignored: duplicate entry in this list");
         }
     }
     Ok(all)
 }
 
-/// An empty owner is none, as in files that OrientDB wrote itself.
+/// Parses `owner`. An empty string means no owner, as in files written by OrientDB.
 fn owner(field: &Field<'_>) -> Result<Option<String>> {
     match &field.json.kind {
         Kind::Null => Ok(None),
@@ -294,7 +300,7 @@ fn owner(field: &Field<'_>) -> Result<Option<String>> {
 
 fn version(field: &Field<'_>) -> Result<u64> {
     let number = field.integer().and_then(|number| u64::try_from(number).ok());
-    number.ok_or_else(|| field.refused("a whole number from 0 on"))
+    number.ok_or_else(|| field.refused("a non-negative integer"))
 }
 
 fn auto_remove(field: &Field<'_>) -> Result<AutoRemove> {

@@ -1,4 +1,4 @@
-//! From the file's words to what the configuration document is told.
+//! Converts a database configuration file to the rules stored in the cluster configuration.
 
 use quorate_core::configuration as core;
 use quorate_core::configuration::{DatabaseRules, EVERY, HOLLOW, PlaceRule, Settings};
@@ -6,13 +6,14 @@ use quorate_core::configuration::{DatabaseRules, EVERY, HOLLOW, PlaceRule, Setti
 use super::{DatabaseConfig, ExecutionMode, Placement, QuorumRule, ShardRules};
 
 impl DatabaseConfig {
-    /// What a command that creates or configures a database is given: the top level with `*` over
-    /// it, and each shard that the file names. `internal` and `index` hold nothing and are left out.
+    /// Returns the rules for a command that creates or configures a database: the top-level
+    /// settings overridden by `*`, plus each named shard. OrientDB's `internal` and `index` hold no
+    /// data and are omitted.
     ///
-    /// `newNodeStrategy` and `autoRemoveOfflineServers` are the cluster's, taken from its founder's
-    /// file ([`DatabaseConfig::defaults`]), for a server is in the cluster or not, whatever databases
-    /// there are. `dataCenters` tell clients which servers are near; `localDataCenter`
-    /// counts all masters.
+    /// `newNodeStrategy` and `autoRemoveOfflineServers` are not included. Membership does not
+    /// depend on a database, so they are cluster-wide and come from the file of the node that
+    /// bootstraps the cluster ([`DatabaseConfig::defaults`]). `dataCenters` is used only to route
+    /// clients, and `localDataCenter` is treated as a majority of all masters.
     #[must_use]
     pub fn rules(&self) -> DatabaseRules {
         let nothing = ShardRules::default();
@@ -50,7 +51,7 @@ fn shard(rules: &ShardRules) -> core::ShardRules {
     }
 }
 
-/// An empty list says nothing.
+/// Converts a `servers` list. An empty list becomes `None`, which inherits.
 fn places(servers: &[Placement]) -> Option<Vec<PlaceRule>> {
     let place = |placement: &Placement| match placement {
         Placement::Server(name) => PlaceRule::Server(name.clone()),

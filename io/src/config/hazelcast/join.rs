@@ -1,4 +1,4 @@
-//! `<join>`: how the others are found.
+//! Parses `<join>`, which configures how a node discovers its peers.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -19,14 +19,15 @@ type Result<T> = std::result::Result<T, ConfigError>;
 /// Hazelcast's elements for cloud discovery, including the unsupported ones.
 const CLOUDS: [&str; 5] = ["aws", "kubernetes", "gcp", "azure", "eureka"];
 const SUPPORTED: &str = "use <multicast>, <tcp-ip>, <aws>, <kubernetes> or --discover dns:NAME";
-/// Up to a day.
+/// The valid range of timeouts in seconds, up to one day.
 const TIMEOUT: std::ops::RangeInclusive<u32> = 1..=86_400;
 
-/// Reads every `<join>` of a `<network>`; a second one adds to the first, as in Hazelcast.
+/// Accumulates the `<join>` elements of a `<network>`. As in Hazelcast, later ones add to earlier
+/// ones.
 #[derive(Default)]
 pub(super) struct Reader {
     join: Join,
-    /// The element that is enabled.
+    /// The name of the enabled discovery element.
     enabled: Option<String>,
     /// Whether there is a `<multicast>` element, enabled or not.
     has_multicast: bool,
@@ -75,7 +76,7 @@ impl Reader {
     fn provider(&mut self, node: &Node<'_>, kind: &str, notes: &mut Notes) -> Result<()> {
         const TIMEOUT_ATTRIBUTE: &str = "connection-timeout-seconds";
         if flag(node, "enabled")? != Some(true) {
-            notes.info(node.place(), "is ignored: it is not enabled");
+            notes.info(node.place(), "ignored: not enabled");
             return Ok(());
         }
         self.only_one(node, true)?;
@@ -101,7 +102,7 @@ impl Reader {
         let invalid = |reason| ConfigError::Provider { place: node.place(), reason };
         self.join.providers.push(read(&mut options).map_err(invalid)?);
         for (key, child) in settings.iter().filter(|(key, _)| options.contains(key)) {
-            notes.warn(child.place(), format!("is ignored: {key} is not a supported setting"));
+            notes.warn(child.place(), format!("ignored: {key} is not a supported setting"));
         }
         Ok(())
     }
@@ -120,7 +121,8 @@ impl Reader {
         }
     }
 
-    /// Without an enabled method multicast applies, as in Hazelcast, unless the file turns it off.
+    /// Applies the default: as in Hazelcast, multicast is used if no method is enabled, unless the
+    /// file disables it.
     pub(super) fn finish(mut self, network: &Node<'_>, notes: &mut Notes) -> Join {
         if self.enabled.is_some() {
             return self.join;
@@ -131,7 +133,7 @@ impl Reader {
         self.join.auto_detect = self.auto_detection == Some(true);
         self.join.multicast.enabled = self.auto_detection.unwrap_or(!self.has_multicast);
         if !self.join.multicast.enabled {
-            notes.warn(network.place(), "enables no discovery method in <join>");
+            notes.warn(network.place(), "no discovery method is enabled in <join>");
         }
         self.join
     }
@@ -188,8 +190,8 @@ fn tcp_ip(node: &Node<'_>, notes: &mut Notes) -> Result<TcpIp> {
     if enabled && tcp_ip.required_member.is_some() {
         notes.warn(
             node.place(),
-            "<required-member> is tried first, but this node joins through any other too; \
-             to keep small groups from deciding alone, start every node with --expect",
+            "<required-member> is tried first but not enforced; to keep a small group of nodes \
+             from operating on its own, start every node with --expect",
         );
     }
     Ok(tcp_ip)
@@ -217,7 +219,7 @@ fn tcp_ip_content(node: &Node<'_>, notes: &mut Notes) -> Result<TcpIp> {
             "required-member" => {
                 let member = member(&child, child.text())?;
                 if matches!(&member, Member::Addresses { pattern, .. } if pattern.count() != 1) {
-                    return Err(child.refused("one host or host:port"));
+                    return Err(child.refused("a single host or host:port"));
                 }
                 tcp_ip.required_member = Some(member);
             }
@@ -227,7 +229,8 @@ fn tcp_ip_content(node: &Node<'_>, notes: &mut Notes) -> Result<TcpIp> {
     Ok(tcp_ip)
 }
 
-/// Adds what an element lists. Hazelcast splits at commas, semicolons and spaces.
+/// Adds the members listed in `node`. As in Hazelcast, they are separated by commas, semicolons or
+/// whitespace.
 fn add_members(node: &Node<'_>, members: &mut Vec<Member>) -> Result<()> {
     let pieces = node.text().split([',', ';', ' ', '\t', '\n', '\r']);
     for piece in pieces.filter(|piece| !piece.is_empty()) {
@@ -248,7 +251,8 @@ fn member(node: &Node<'_>, text: &str) -> Result<Member> {
     Member::parse(text).ok_or_else(|| ConfigError::value(node.place(), text, MEMBER_SYNTAX))
 }
 
-/// That the list stays within its bound, said with the line of the block.
+/// Checks that the member list does not expand to too many addresses. The error points to the
+/// `<tcp-ip>` element.
 pub(super) fn check_candidates(network: &Node<'_>, read: &Hazelcast) -> Result<()> {
     let Some(Err(error)) = Members::of(read).map(|members| members.expand()) else { return Ok(()) };
     let place = network
@@ -260,6 +264,7 @@ pub(super) fn check_candidates(network: &Node<'_>, read: &Hazelcast) -> Result<(
         })
         .last()
         .unwrap_or_else(|| network.place());
-    let allowed = format!("at most {}: narrow the ranges, or give each entry its port", error.max);
+    let allowed =
+        format!("at most {}; narrow the ranges or give each entry an explicit port", error.max);
     Err(ConfigError::value(place, &format!("{} addresses and ports", error.count), allowed))
 }

@@ -1,4 +1,4 @@
-//! `hazelcast.xml` of Hazelcast 3.x, as OrientDB uses it, and of Hazelcast 4 and 5.
+//! The `hazelcast.xml` file, in the format of Hazelcast 3.x (used by OrientDB), 4 and 5.
 
 mod join;
 mod properties;
@@ -22,31 +22,32 @@ use super::variables::Variables;
 pub(super) use properties::{AUTO_REMOVE, auto_remove_of};
 pub use properties::{At, Properties};
 
-/// The group name and password of OrientDB's own files, which everyone knows: it authenticates
-/// nobody.
+/// The group name and password in OrientDB's default files. The value is public, so it provides no
+/// authentication.
 pub const DEFAULT_GROUP: &str = "orientdb";
 
-/// What a hazelcast.xml says.
+/// A parsed `hazelcast.xml`.
 ///
-/// Every element that says something about finding and trusting other nodes is read; the rest is
-/// ignored with a [`Note`] that names its path. Differences from Hazelcast 3.8's own reader, all
-/// towards saying more: a boolean must be `true`, `yes`, `on`, `false`, `no` or `off` (Hazelcast
-/// takes every other word for false); values are checked when the file is read, not when they are
-/// first used; a missing `<group>` is `orientdb`/`orientdb` and a missing `<port>` 2434, as in
-/// the file that OrientDB ships, where Hazelcast would take `dev` and 5701.
+/// All elements about discovering and authenticating peers are read. Other elements are ignored
+/// with a [`Note`]. Disabled blocks are parsed too, but an invalid value in them is only a warning.
 ///
-/// What stands in a block that is not enabled is read too, but a mistake there is a warning.
+/// Differences from Hazelcast 3.8's parser:
+/// - A boolean must be `true`, `yes`, `on`, `false`, `no` or `off`. Hazelcast treats any unknown
+///   word as false.
+/// - Values are validated when the file is read, not on first use.
+/// - `<group>` defaults to `orientdb`/`orientdb` and `<port>` to 2434, as in the file that OrientDB
+///   ships. Hazelcast uses `dev` and 5701.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hazelcast {
     /// `<group>`.
     pub group: Group,
     /// `<network>`.
     pub network: Network,
-    /// Those of `<properties>` that mean something here.
+    /// The entries of `<properties>` that Quorate recognizes.
     pub properties: Properties,
 }
 
-/// `<group>`: who belongs together.
+/// `<group>`: the name and password shared by all nodes of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Group {
     /// `<name>`, `orientdb` if missing. 1 to 255 bytes.
@@ -58,23 +59,25 @@ pub struct Group {
 /// `<network>`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Network {
-    /// `<port>`: 2434, auto-increment, 100.
+    /// `<port>`. Default: 2434, with auto-increment over 100 ports.
     pub port: Port,
-    /// `<outbound-ports>`: ranges to dial from, sorted; empty: any port.
+    /// `<outbound-ports>`: sorted ranges of source ports for outgoing connections. Empty means any
+    /// port.
     pub outbound_ports: Vec<(u16, u16)>,
-    /// `<reuse-address>`: true.
+    /// `<reuse-address>`. Default: true.
     pub reuse_address: bool,
-    /// `<public-address>`: where others reach this node, if not where it listens.
+    /// `<public-address>`: the address advertised to peers, if it differs from the listening
+    /// address.
     pub public_address: Option<PublicAddress>,
-    /// `<interfaces>`: off.
+    /// `<interfaces>`. Disabled by default.
     pub interfaces: Interfaces,
-    /// `<join>`: how the others are found.
+    /// `<join>`: the discovery method.
     pub join: Join,
-    /// `<symmetric-encryption>`: off.
+    /// `<symmetric-encryption>`. Disabled by default.
     pub encryption: SymmetricEncryption,
 }
 
-/// `<join>`. At most one method is enabled; none: the node is on its own.
+/// `<join>`. At most one discovery method is enabled. With none, the node does not look for peers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Join {
     /// `<multicast>`.
@@ -90,21 +93,22 @@ pub struct Join {
 /// `<multicast>`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Multicast {
-    /// Off unless the file says so.
+    /// Whether multicast discovery is enabled. Default: false.
     pub enabled: bool,
-    /// `loopbackModeEnabled`, false: whether to use multicast when the node is bound to a loopback
-    /// address. It does not switch `IP_MULTICAST_LOOP`: several nodes on one host find each other.
+    /// `loopbackModeEnabled`: whether to use multicast when the node is bound to a loopback
+    /// address. Default: false. `IP_MULTICAST_LOOP` stays on regardless, so nodes on the same host
+    /// find each other.
     pub loopback: bool,
-    /// `<multicast-group>`: 224.2.2.3.
+    /// `<multicast-group>`. Default: 224.2.2.3.
     pub group: Ipv4Addr,
-    /// `<multicast-port>`: 54327.
+    /// `<multicast-port>`. Default: 54327.
     pub port: u16,
-    /// `<multicast-time-to-live>`: 32 hops, at most 255.
+    /// `<multicast-time-to-live>` in hops, at most 255. Default: 32.
     pub time_to_live: u8,
-    /// `<multicast-timeout-seconds>`, if the file says it (Hazelcast takes 2 s): how long to look
-    /// for a cluster. Counts when `hazelcast.wait.seconds.before.join` is missing.
+    /// `<multicast-timeout-seconds>`, if present: how long to look for an existing cluster. Used
+    /// only if `hazelcast.wait.seconds.before.join` is absent.
     pub timeout: Option<Duration>,
-    /// `<trusted-interfaces>`: whose datagrams are heeded; empty: everyone's.
+    /// `<trusted-interfaces>`: the source addresses whose datagrams are accepted. Empty means all.
     pub trusted: Patterns,
 }
 
@@ -132,11 +136,11 @@ impl Default for Multicast {
 /// `<tcp-ip>`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TcpIp {
-    /// Off unless the file says so.
+    /// Whether the member list is enabled. Default: false.
     pub enabled: bool,
-    /// `connection-timeout-seconds`: 5 s.
+    /// `connection-timeout-seconds`. Default: 5 s.
     pub connection_timeout: Duration,
-    /// `<member>`, `<members>` and `<interface>`, merged, none twice.
+    /// The entries of `<member>`, `<members>` and `<interface>`, merged and deduplicated.
     pub members: Vec<Member>,
     /// `<required-member>`.
     pub required_member: Option<Member>,
@@ -153,13 +157,13 @@ impl Default for TcpIp {
     }
 }
 
-/// `<symmetric-encryption>`. Every byte between nodes is always encrypted; this adds its
-/// passphrase, salt and count to the key that nodes must share.
+/// `<symmetric-encryption>`. Traffic between nodes is always encrypted. This element adds its
+/// password, salt and iteration count to the derivation of the shared key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SymmetricEncryption {
-    /// Off unless the file says so.
+    /// Whether these settings are added to the key. Default: false.
     pub enabled: bool,
-    /// `<algorithm>`, as written. The cipher is a modern one whatever stands here.
+    /// `<algorithm>` as written. It does not affect the cipher.
     pub algorithm: String,
     /// `<salt>`.
     pub salt: String,
@@ -170,7 +174,7 @@ pub struct SymmetricEncryption {
 }
 
 impl Default for SymmetricEncryption {
-    /// Hazelcast's example, which its class has for defaults too.
+    /// Hazelcast's defaults, which are also the example values in its manual.
     fn default() -> Self {
         Self {
             enabled: false,
@@ -204,18 +208,18 @@ impl Default for Group {
 }
 
 impl Hazelcast {
-    /// Reads the file at `path`.
+    /// Reads and parses the file at `path`.
     ///
     /// # Errors
-    /// [`ConfigError`]: unreadable, beyond a bound, or wrong.
+    /// [`ConfigError`] if the file is unreadable, exceeds a limit or is invalid.
     pub fn load(path: &Path, variables: &Variables<'_>) -> Result<(Self, Vec<Note>), ConfigError> {
         Self::parse(&path.display().to_string(), &file::read(path)?, variables)
     }
 
-    /// Reads `bytes`, which messages call `name`.
+    /// Parses `bytes`. `name` is the file name used in messages. Does not panic on any input.
     ///
     /// # Errors
-    /// [`ConfigError`]: beyond a bound, or wrong. Never panics, whatever the bytes.
+    /// [`ConfigError`] if the input exceeds a limit or is invalid.
     pub fn parse(
         name: &str,
         bytes: &[u8],

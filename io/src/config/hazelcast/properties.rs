@@ -1,4 +1,4 @@
-//! `<properties>`: those that mean something here, each with its line.
+//! Parses the entries of `<properties>` that Quorate recognizes.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -12,23 +12,26 @@ use super::read::{attributes, number};
 
 type Result<T> = std::result::Result<T, ConfigError>;
 
-/// A value and where it stands.
+/// A value with its location in the file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct At<T> {
     /// The value.
     pub value: T,
-    /// Where.
+    /// The location of the value.
     pub place: Place,
 }
 
-/// The properties that mean something to Quorate; `None`: not in the file. Seconds throughout.
+/// The properties that Quorate recognizes. `None` means absent from the file. Durations are in
+/// seconds, and Hazelcast's defaults are given in parentheses.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Properties {
-    /// `hazelcast.wait.seconds.before.join` (Hazelcast: 5): how long to look before founding.
+    /// `hazelcast.wait.seconds.before.join` (5): how long to look for an existing cluster before
+    /// bootstrapping one.
     pub wait_before_join: Option<At<u32>>,
-    /// `hazelcast.max.wait.seconds.before.join` (20): how long founding may be put off in all.
+    /// `hazelcast.max.wait.seconds.before.join` (20): the longest total delay before bootstrapping.
     pub max_wait_before_join: Option<At<u32>>,
-    /// `hazelcast.max.join.seconds` (300): when Hazelcast gives up joining. Quorate goes on.
+    /// `hazelcast.max.join.seconds` (300): when Hazelcast stops trying to join. Quorate retries
+    /// indefinitely.
     pub max_join: Option<At<u32>>,
     /// `hazelcast.heartbeat.interval.seconds` (5), at least 1.
     pub heartbeat_interval: Option<At<u32>>,
@@ -46,7 +49,7 @@ pub struct Properties {
     pub auto_remove: Option<At<AutoRemove>>,
 }
 
-/// About ten years: what is meant by such a number is "never".
+/// About ten years, large enough for values that mean "never".
 const SECONDS_MAX: u32 = 315_360_000;
 
 pub(super) fn read(node: &Node<'_>, notes: &mut Notes) -> Result<Properties> {
@@ -54,11 +57,11 @@ pub(super) fn read(node: &Node<'_>, notes: &mut Notes) -> Result<Properties> {
     let mut seen: BTreeMap<String, u32> = BTreeMap::new();
     attributes(node, &[], notes);
     for child in node.children() {
-        // Hazelcast also takes <the.name>value</the.name>.
+        // Hazelcast also accepts the form <the.name>value</the.name>.
         let name = match (child.name(), child.attribute("name")) {
             ("property", Some(name)) => name,
             ("property", None) => {
-                let missing = "attribute name";
+                let missing = "attribute \"name\"";
                 return Err(ConfigError::Missing { place: child.place(), missing });
             }
             (name, _) => name,
@@ -70,15 +73,15 @@ pub(super) fn read(node: &Node<'_>, notes: &mut Notes) -> Result<Properties> {
         }
         let name = name.to_ascii_lowercase();
         if !property(&mut properties, &name, child.text(), &place)? {
-            notes.info(place, "is ignored: it has no meaning here");
+            notes.info(place, "ignored: not used by Quorate");
         } else if seen.insert(name, place.line).is_some() {
-            notes.warn(place, "stands here again; this one counts");
+            notes.warn(place, "duplicate setting; this one overrides the earlier one");
         }
     }
     Ok(properties)
 }
 
-/// Reads one property; false if it is none of those that mean something.
+/// Parses one property into `all`. Returns false if the property is not recognized.
 fn property(all: &mut Properties, name: &str, text: &str, place: &Place) -> Result<bool> {
     if name == "distributed.autoremoveofflineservers" {
         all.auto_remove = Some(At { value: auto_remove(text, place)?, place: place.clone() });
@@ -113,7 +116,7 @@ fn property(all: &mut Properties, name: &str, text: &str, place: &Place) -> Resu
 }
 
 const SECONDS: &str = " of seconds";
-/// [`quorate_core::configuration::Configuration::SERVERS_MAX`] in the type of the property.
+/// [`quorate_core::configuration::Configuration::SERVERS_MAX`] as a `u32`.
 const SERVERS_MAX: u32 = 64;
 
 fn ranged(text: &str, range: &RangeInclusive<u32>, unit: &str, place: &Place) -> Result<u32> {
@@ -123,9 +126,9 @@ fn ranged(text: &str, range: &RangeInclusive<u32>, unit: &str, place: &Place) ->
     })
 }
 
-/// What `autoRemoveOfflineServers` may be, for messages.
+/// The valid values of `autoRemoveOfflineServers`, for error messages.
 pub(in crate::config) const AUTO_REMOVE: &str =
-    "-1 (never), 0 (at once) or a whole number of milliseconds";
+    "-1 (never), 0 (immediately) or a whole number of milliseconds";
 
 fn auto_remove(text: &str, place: &Place) -> Result<AutoRemove> {
     let number = text.parse::<i64>().ok();
@@ -134,7 +137,7 @@ fn auto_remove(text: &str, place: &Place) -> Result<AutoRemove> {
         .ok_or_else(|| ConfigError::value(place.clone(), text, AUTO_REMOVE))
 }
 
-/// −1, 0 and milliseconds; `None` for other negative numbers.
+/// Converts -1, 0 or a number of milliseconds. Returns `None` for other negative numbers.
 pub(in crate::config) fn auto_remove_of(number: i64) -> Option<AutoRemove> {
     match number {
         -1 => Some(AutoRemove::Never),

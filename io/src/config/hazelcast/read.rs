@@ -1,4 +1,4 @@
-//! From the tree of elements to [`Hazelcast`], but for `<join>` and `<properties>`.
+//! Converts the XML tree to a [`Hazelcast`]. `<join>` and `<properties>` have their own modules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -15,7 +15,7 @@ use super::{Group, Hazelcast, Network, SymmetricEncryption, join, properties};
 
 type Result<T> = std::result::Result<T, ConfigError>;
 
-/// Elements that may stand once in `<hazelcast>`, as in Hazelcast 3.6 to 3.12.
+/// Children of `<hazelcast>` that may occur only once, as in Hazelcast 3.6 to 3.12.
 const ONCE: [&str; 17] = [
     "cluster-name",
     "group",
@@ -57,7 +57,7 @@ pub(super) fn hazelcast(root: &Node<'_>, notes: &mut Notes) -> Result<Hazelcast>
             "properties" => read.properties = properties::read(&child, notes)?,
             "import" => notes.warn(
                 child.place(),
-                "is ignored: Quorate reads one file; copy what it imports into this one",
+                "ignored: <import> is not supported; copy the imported settings into this file",
             ),
             // Applied below, because <group> may follow it.
             "cluster-name" => {}
@@ -70,10 +70,13 @@ pub(super) fn hazelcast(root: &Node<'_>, notes: &mut Notes) -> Result<Hazelcast>
         if !groups.any(|group| group.children().any(|child| child.name() == "name")) {
             read.group.name = name;
         } else if name != read.group.name {
-            notes.warn(node.place(), "is ignored: <group><name> takes precedence; remove one");
+            notes.warn(node.place(), "ignored: <group><name> takes precedence; remove one of them");
         }
     } else if !seen.contains_key("group") {
-        notes.info(root.place(), "has no <group>: group and password are orientdb");
+        notes.info(
+            root.place(),
+            "no <group> element; using the default group name and password \"orientdb\"",
+        );
     }
     if let Some(network) = root.children().find(|child| child.name() == "network") {
         join::check_candidates(&network, &read)?;
@@ -81,32 +84,32 @@ pub(super) fn hazelcast(root: &Node<'_>, notes: &mut Notes) -> Result<Hazelcast>
     Ok(read)
 }
 
-/// Says that an element is not used.
+/// Adds a note that the element is ignored.
 pub(super) fn ignored(node: &Node<'_>, notes: &mut Notes) {
     let message = match node.name() {
-        "ssl" => "is ignored: every byte between nodes is always encrypted",
-        _ => "is ignored: it has no meaning here",
+        "ssl" => "ignored: traffic between nodes is always encrypted",
+        _ => "ignored: not used by Quorate",
     };
     notes.info(node.place(), message);
 }
 
-/// Says which attributes of `node` are not used.
+/// Adds a note for each attribute of `node` that is not in `known`.
 pub(super) fn attributes(node: &Node<'_>, known: &[&str], notes: &mut Notes) {
     for (name, _) in &node.element.attributes {
         if !known.contains(&name.as_str()) {
-            notes.info(node.attribute_place(name), "is ignored: it has no meaning here");
+            notes.info(node.attribute_place(name), "ignored: not used by Quorate");
         }
     }
 }
 
-/// Says that an element which counts once stands again; the later one counts, as in Hazelcast.
+/// Warns if an element of this name was already seen. As in Hazelcast, the last one wins.
 pub(super) fn repeated(node: &Node<'_>, seen: &mut BTreeSet<String>, notes: &mut Notes) {
     if !seen.insert(node.name().to_owned()) {
-        notes.warn(node.place(), "stands here again; this one counts");
+        notes.warn(node.place(), "duplicate setting; this one overrides the earlier one");
     }
 }
 
-/// `enabled` and the like: Hazelcast's words, and their opposites.
+/// Parses a boolean: Hazelcast's three words for true, or their opposites.
 fn word(text: &str) -> Option<bool> {
     let is = |words: &[&str]| words.iter().any(|word| text.eq_ignore_ascii_case(word));
     if is(&["true", "yes", "on"]) {
@@ -120,14 +123,14 @@ fn word(text: &str) -> Option<bool> {
 
 const BOOLEAN: &str = "true, yes, on, false, no or off";
 
-/// An attribute that is true or false; `None` if it is missing.
+/// Parses a boolean attribute. Returns `None` if it is absent.
 pub(super) fn flag(node: &Node<'_>, name: &str) -> Result<Option<bool>> {
     let Some(text) = node.attribute(name) else { return Ok(None) };
     let refused = || ConfigError::value(node.attribute_place(name), text, BOOLEAN);
     word(text).map(Some).ok_or_else(refused)
 }
 
-/// A whole number within `range`.
+/// Parses an unsigned decimal number within `range`.
 pub(super) fn number(text: &str, range: &RangeInclusive<u32>) -> Option<u32> {
     let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     text.parse().ok().filter(|number| digits && range.contains(number))
@@ -137,18 +140,18 @@ fn between(range: &RangeInclusive<u32>, unit: &str) -> String {
     format!("a whole number{unit} from {} to {}", range.start(), range.end())
 }
 
-/// The text of `node` as a number.
+/// Parses the text of `node` as a number within `range`.
 pub(super) fn text_number(node: &Node<'_>, range: RangeInclusive<u32>, unit: &str) -> Result<u32> {
     number(node.text(), &range).ok_or_else(|| node.refused(between(&range, unit)))
 }
 
-/// The text of `node` as a port.
+/// Parses the text of `node` as a port.
 pub(super) fn port(node: &Node<'_>) -> Result<u16> {
     let port = number(node.text(), &(1..=65_535)).and_then(|port| u16::try_from(port).ok());
     port.ok_or_else(|| node.refused("a port from 1 to 65535"))
 }
 
-/// An attribute as a number; `None` if it is missing.
+/// Parses an attribute as a number within `range`. Returns `None` if it is absent.
 pub(super) fn attribute_number(
     node: &Node<'_>,
     name: &str,
@@ -178,7 +181,10 @@ fn group(node: &Node<'_>, notes: &mut Notes) -> Result<Group> {
             "name" => group.name = group_name(&child)?,
             "password" => {
                 if child.text().is_empty() {
-                    notes.warn(child.place(), "is empty: anyone who knows the group name can join");
+                    notes.warn(
+                        child.place(),
+                        "empty password: anyone who knows the group name can join the cluster",
+                    );
                 }
                 group.password = Secret::new(child.text().to_owned());
             }
@@ -266,7 +272,7 @@ fn interfaces(node: &Node<'_>, network: &mut Network, notes: &mut Notes) -> Resu
     Ok(())
 }
 
-/// The `<interface>` elements in `node`.
+/// Parses the `<interface>` children of `node`.
 pub(super) fn patterns(node: &Node<'_>, notes: &mut Notes) -> Result<Patterns> {
     let mut patterns = Patterns::default();
     for child in node.children() {
@@ -280,7 +286,8 @@ pub(super) fn patterns(node: &Node<'_>, notes: &mut Notes) -> Result<Patterns> {
     Ok(patterns)
 }
 
-/// A mistake in a block that is off is a warning: it says nothing until it is switched on.
+/// Downgrades an invalid value in a disabled block to a warning, because it has no effect until the
+/// block is enabled.
 pub(super) fn unless_off<T>(
     enabled: bool,
     read: Result<T>,
@@ -291,9 +298,7 @@ pub(super) fn unless_off<T>(
         Err(ConfigError::Value { place, value, allowed }) if !enabled => {
             notes.warn(
                 place,
-                format!(
-                    "{value:?} would not be allowed if this were enabled; allowed is {allowed}"
-                ),
+                format!("invalid value {value:?} in a disabled block; expected {allowed}"),
             );
             Ok(None)
         }
@@ -301,7 +306,7 @@ pub(super) fn unless_off<T>(
     }
 }
 
-/// The passphrase of Hazelcast's manual, which it also takes when there is none.
+/// The example password from Hazelcast's manual, which is also its default.
 const EXAMPLE: &str = "thepass";
 
 fn encryption(node: &Node<'_>, notes: &mut Notes) -> Result<SymmetricEncryption> {
@@ -313,13 +318,13 @@ fn encryption(node: &Node<'_>, notes: &mut Notes) -> Result<SymmetricEncryption>
         if [EXAMPLE, ""].contains(&encryption.password.expose()) {
             notes.warn(
                 node.place(),
-                "has no passphrase of its own in <password>, so it adds nothing to the security",
+                "<password> is empty or has the default value, so it adds no security",
             );
         }
         notes.info(
             node.place(),
-            "passphrase, salt and count go into the key; the cipher is always a modern \
-             authenticated one, whatever <algorithm> says",
+            "password, salt and iteration count are used for key derivation; <algorithm> is \
+             ignored because a fixed authenticated cipher is always used",
         );
     }
     Ok(encryption)

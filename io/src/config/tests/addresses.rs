@@ -1,4 +1,4 @@
-//! Patterns, interfaces, ports and the member list.
+//! Tests of address patterns, interfaces, ports and the member list.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -34,7 +34,7 @@ fn list(port: Port, entries: &[&str]) -> Members {
 }
 
 #[test]
-fn patterns_match_exactly_what_they_say() {
+fn patterns_match_expected_addresses() {
     let cases = [
         ("10.3.16.*", "10.3.16.0", true),
         ("10.3.16.*", "10.3.16.255", true),
@@ -66,7 +66,7 @@ fn patterns_match_exactly_what_they_say() {
 }
 
 #[test]
-fn what_is_no_pattern_is_refused() {
+fn invalid_patterns_are_rejected() {
     let wrong = [
         "",
         "10.3.16",
@@ -100,7 +100,7 @@ fn what_is_no_pattern_is_refused() {
 }
 
 #[test]
-fn an_empty_list_trusts_all_and_a_list_only_its_own() {
+fn empty_trust_list_accepts_all_addresses() {
     assert!(Patterns::default().allows(ip("8.8.8.8")));
     let listed = patterns(&["192.168.1.*", "10.0.0.1-9"]);
     assert!(listed.allows(ip("192.168.1.200")) && listed.allows(ip("10.0.0.9")));
@@ -108,24 +108,23 @@ fn an_empty_list_trusts_all_and_a_list_only_its_own() {
 }
 
 #[test]
-fn interfaces_select_the_listed_addresses_and_fail_with_all_that_is_known() {
+fn interfaces_select_listed_addresses_or_fail_with_details() {
     let local = [ip("127.0.0.1"), ip("10.3.16.8"), ip("192.168.7.7")];
     let mut interfaces = Interfaces { enabled: false, patterns: patterns(&["10.3.16.*"]) };
-    assert_eq!(interfaces.select(&local).expect("off: all"), local);
+    assert_eq!(interfaces.select(&local).expect("a disabled list allows all addresses"), local);
     interfaces.enabled = true;
     assert_eq!(interfaces.select(&local).expect("one is listed"), [ip("10.3.16.8")]);
     interfaces.patterns = patterns(&["10.9.9.1-7", "fe80::*"]);
     let error = interfaces.select(&local).expect_err("none is listed");
     assert_eq!(
         error.to_string(),
-        "none of this host's addresses (127.0.0.1, 10.3.16.8, 192.168.7.7) is listed in \
-         <interfaces> (10.9.9.1-7, fe80:0:0:0:0:0:0:*); add one of them there, or set \
-         enabled=\"false\""
+        "no local address (127.0.0.1, 10.3.16.8, 192.168.7.7) matches <interfaces> (10.9.9.1-7, \
+         fe80:0:0:0:0:0:0:*); add one of them to the list, or set enabled=\"false\""
     );
 }
 
 #[test]
-fn ports_never_pass_the_last_one() {
+fn port_range_stops_at_65535() {
     let all = |first, auto_increment, count| {
         Port { first, auto_increment, count }.ports().collect::<Vec<_>>()
     };
@@ -135,7 +134,7 @@ fn ports_never_pass_the_last_one() {
 }
 
 #[test]
-fn outbound_ports_take_ranges_lists_and_mixtures() {
+fn outbound_ports_accept_ranges_and_lists() {
     assert_eq!(parse_outbound_ports("33000-35000"), Some(vec![(33000, 35000)]));
     assert_eq!(parse_outbound_ports("37000,37001"), Some(vec![(37000, 37001)]));
     assert_eq!(parse_outbound_ports("9, 5-7; 1-6 20"), Some(vec![(1, 7), (9, 9), (20, 20)]));
@@ -146,7 +145,7 @@ fn outbound_ports_take_ranges_lists_and_mixtures() {
 }
 
 #[test]
-fn members_are_told_apart_from_mistakes() {
+fn member_parsing_accepts_valid_and_rejects_invalid_entries() {
     let good = [
         "node-a",
         "node_b:2434",
@@ -202,7 +201,7 @@ fn members_are_told_apart_from_mistakes() {
 }
 
 #[test]
-fn an_entry_without_a_port_stands_for_the_first_three() {
+fn entry_without_port_expands_to_three_ports() {
     let expanded = list(Port::default(), &["10.0.0.1", "10.0.0.2:7", "name", "name:8"]).expand();
     let expanded = expanded.expect("within the bound");
     let expected = ["10.0.0.1:2434", "10.0.0.1:2435", "10.0.0.1:2436", "10.0.0.2:7"];
@@ -212,7 +211,7 @@ fn an_entry_without_a_port_stands_for_the_first_three() {
 }
 
 #[test]
-fn without_auto_increment_an_entry_stands_for_one_port() {
+fn entry_expands_to_one_port_without_auto_increment() {
     let port = Port { auto_increment: false, ..Port::default() };
     let expanded = list(port, &["10.0.0.1"]).expand().expect("within the bound");
     assert_eq!(expanded.addresses, [socket("10.0.0.1:2434")]);
@@ -222,7 +221,7 @@ fn without_auto_increment_an_entry_stands_for_one_port() {
 }
 
 #[test]
-fn ranges_and_wildcards_expand_in_order_and_once() {
+fn ranges_and_wildcards_expand_in_order_without_duplicates() {
     let entries = ["192.168.1.0-7:2434", "192.168.1.6-9:2434", "192.168.2.*:1", "[fe80::1]:2"];
     let expanded = list(Port::default(), &entries).expand().expect("within the bound");
     assert_eq!(expanded.addresses.len(), 10 + 256 + 1);
@@ -233,7 +232,7 @@ fn ranges_and_wildcards_expand_in_order_and_once() {
 }
 
 #[test]
-fn a_list_beyond_the_bound_is_refused_before_it_is_expanded() {
+fn oversized_list_is_rejected_before_expansion() {
     let wide: Vec<String> = (0..17).map(|n| format!("10.0.{n}.*:1")).collect();
     let wide: Vec<&str> = wide.iter().map(String::as_str).collect();
     assert!(list(Port::default(), &wide[..16]).expand().is_ok());
@@ -242,7 +241,7 @@ fn a_list_beyond_the_bound_is_refused_before_it_is_expanded() {
 }
 
 #[test]
-fn the_required_member_is_tried_first_and_once() {
+fn required_member_is_listed_first_and_once() {
     let xml = b"<hazelcast><network><join><tcp-ip enabled='true'><member>a</member>\
         <member>b</member><required-member>b</required-member></tcp-ip></join></network>\
         </hazelcast>";
@@ -254,7 +253,7 @@ fn the_required_member_is_tried_first_and_once() {
 }
 
 #[tokio::test]
-async fn a_public_address_takes_the_listening_port_if_it_has_none() {
+async fn public_address_defaults_to_the_listening_port() {
     let resolve = async |text: &str| {
         let public = PublicAddress::parse(text).expect("an address");
         public.resolve(2437).await.expect("resolved")
@@ -270,12 +269,12 @@ async fn a_public_address_takes_the_listening_port_if_it_has_none() {
 
 proptest! {
     #[test]
-    fn no_text_makes_the_parser_panic(text in ".{0,60}") {
+    fn parser_never_panics(text in ".{0,60}") {
         let _ = AddressPattern::parse(&text);
     }
 
     #[test]
-    fn a_pattern_means_the_same_after_it_was_shown(
+    fn pattern_round_trips_through_display(
         parts in prop::array::uniform4((any::<u8>(), any::<u8>())),
         groups in prop::array::uniform8((any::<u16>(), any::<u16>())),
         probe in any::<[u8; 4]>(),
@@ -285,7 +284,7 @@ proptest! {
         let v6 = groups.map(|(a, b)| format!("{:x}-{:x}", a.min(b), a.max(b))).join(":");
         for text in [v4, v6] {
             let pattern = AddressPattern::parse(&text).expect("a pattern");
-            let again = AddressPattern::parse(&pattern.to_string()).expect("as shown");
+            let again = AddressPattern::parse(&pattern.to_string()).expect("the displayed pattern parses");
             prop_assert_eq!(&pattern, &again);
             prop_assert_eq!(pattern.matches(IpAddr::from(probe)), again.matches(IpAddr::from(probe)));
             prop_assert_eq!(pattern.matches(IpAddr::from(probe6)), again.matches(IpAddr::from(probe6)));
@@ -293,7 +292,7 @@ proptest! {
     }
 
     #[test]
-    fn a_single_address_matches_itself_and_expands_to_itself(bytes in any::<[u8; 16]>()) {
+    fn single_address_matches_and_expands_to_itself(bytes in any::<[u8; 16]>()) {
         let v6 = std::net::Ipv6Addr::from(bytes);
         prop_assume!(v6.to_ipv4_mapped().is_none() && !v6.to_string().contains('.'));
         let v4 = IpAddr::from([bytes[0], bytes[1], bytes[2], bytes[3]]);

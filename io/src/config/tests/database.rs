@@ -1,4 +1,4 @@
-//! The database JSON: OrientDB's files unchanged, every key, every default.
+//! Tests of the database JSON: OrientDB's own files, every key and every default.
 
 use std::collections::BTreeMap;
 
@@ -24,13 +24,13 @@ fn orientdb_22_default_file_loads_unchanged() {
 }
 
 #[test]
-fn orientdb_17_default_file_loads_and_notes_what_is_old() {
+fn orientdb_17_default_file_loads_with_notes_on_obsolete_keys() {
     let (read, notes) = read(include_str!("../testdata/orientdb-1.7-db-config.json"));
     assert_eq!(read.write_quorum, QuorumRule::Count(2));
     assert_eq!(read.new_node_strategy, Registration::Static);
     assert!(read.shards.contains_key("index"));
     let shown: Vec<String> = notes.iter().map(ToString::to_string).collect();
-    let old = "is ignored: OrientDB has no such setting since 2.2";
+    let old = "ignored: this setting was removed in OrientDB 2.2";
     let expected = [
         format!("x.json:3: hotAlignment: {old}"),
         format!("x.json:6: failureAvailableNodesLessQuorum: {old}"),
@@ -39,7 +39,7 @@ fn orientdb_17_default_file_loads_and_notes_what_is_old() {
 }
 
 #[test]
-fn every_key_is_read_and_words_have_no_case() {
+fn all_keys_are_parsed_and_keywords_are_case_insensitive() {
     let (read, notes) = read(include_str!("../testdata/sharded-db-config.json"));
     assert_eq!((read.version, read.auto_deploy, read.read_your_writes), (7, false, false));
     assert_eq!(read.execution_mode, ExecutionMode::Asynchronous);
@@ -62,7 +62,7 @@ fn every_key_is_read_and_words_have_no_case() {
 }
 
 #[test]
-fn a_shard_takes_what_it_does_not_say_from_the_star_and_then_from_the_top() {
+fn shard_inherits_from_wildcard_then_top_level() {
     let (read, _) = read(include_str!("../testdata/sharded-db-config.json"));
     let unnamed = read.effective("main");
     assert_eq!(unnamed.servers, [on("europe-0"), Placement::NewNode]);
@@ -80,7 +80,7 @@ fn a_shard_takes_what_it_does_not_say_from_the_star_and_then_from_the_top() {
 }
 
 #[test]
-fn an_empty_object_has_every_default() {
+fn empty_object_uses_defaults() {
     let (read, notes) = read("{}");
     let expected = DatabaseConfig { shards: BTreeMap::new(), ..DatabaseConfig::default() };
     assert_eq!(read, expected);
@@ -89,7 +89,7 @@ fn an_empty_object_has_every_default() {
 }
 
 #[test]
-fn a_missing_strategy_is_static_and_servers_become_roles() {
+fn strategy_defaults_to_static_and_servers_set_roles() {
     let (read, _) = read(r#"{"servers": {"a": "replica", "*": "master"}}"#);
     let defaults = read.defaults(None, 3);
     assert_eq!(defaults.new_node_strategy, Registration::Static);
@@ -99,7 +99,7 @@ fn a_missing_strategy_is_static_and_servers_become_roles() {
 }
 
 #[test]
-fn a_listed_server_is_static_even_if_new_ones_are_dynamic() {
+fn listed_server_is_static_even_with_dynamic_strategy() {
     let (read, _) =
         read(r#"{"newNodeStrategy": "dynamic", "servers": {"a": "master", "*": "master"}}"#);
     let defaults = read.defaults(None, 0);
@@ -108,7 +108,7 @@ fn a_listed_server_is_static_even_if_new_ones_are_dynamic() {
 }
 
 #[test]
-fn every_removal_time_is_understood() {
+fn auto_remove_values_are_parsed() {
     let cases =
         [("-1", AutoRemove::Never), ("0", AutoRemove::AtOnce), ("100", AutoRemove::AfterMs(100))];
     for (text, expected) in cases {
@@ -118,23 +118,27 @@ fn every_removal_time_is_understood() {
 }
 
 #[test]
-fn unknown_keys_are_noted_and_a_mistyped_case_is_a_warning() {
+fn unknown_keys_are_noted_and_wrong_case_is_pointed_out() {
     let json = "{\n\"frob\": [1, {\"x\": null}],\n\"writequorum\": 2,\n\"clusters\": {\"*\": {\n\
                 \"replication\": true, \"readQuorum\": 1.0e0}}}";
-    let error = DatabaseConfig::parse("x.json", json.as_bytes()).expect_err("1.0e0 is no count");
-    assert!(error.to_string().starts_with("x.json:5: clusters.*.readQuorum: \"1.0\""), "{error}");
+    let error =
+        DatabaseConfig::parse("x.json", json.as_bytes()).expect_err("1.0e0 is not an integer");
+    assert!(
+        error.to_string().starts_with("x.json:5: clusters.*.readQuorum: invalid value \"1.0\""),
+        "{error}"
+    );
     let (_, notes) = read(&json.replace("1.0e0", "1"));
     let shown: Vec<String> = notes.iter().map(ToString::to_string).collect();
     let expected = [
-        "x.json:2: frob: is ignored: it has no meaning here",
-        "x.json:3: writequorum: is ignored: write this key as \"writeQuorum\"",
-        "x.json:5: clusters.*.replication: is ignored: it has no meaning here",
+        "x.json:2: frob: ignored: not used by Quorate",
+        "x.json:3: writequorum: ignored: keys are case-sensitive; did you mean \"writeQuorum\"?",
+        "x.json:5: clusters.*.replication: ignored: not used by Quorate",
     ];
     assert_eq!(shown, expected);
 }
 
 #[test]
-fn a_quorum_of_zero_counts_as_one_and_65_is_refused() {
+fn quorum_of_zero_becomes_one_and_65_is_rejected() {
     let (zero, notes) = read(r#"{"writeQuorum": 0}"#);
     assert_eq!(zero.write_quorum, QuorumRule::Count(1));
     assert_eq!(notes[0].level, Level::Warning);
@@ -145,23 +149,23 @@ fn a_quorum_of_zero_counts_as_one_and_65_is_refused() {
 }
 
 #[test]
-fn a_server_listed_twice_holds_one_copy() {
+fn duplicate_server_is_listed_once() {
     let (read, notes) = read(r#"{"clusters": {"*": {"servers": ["a", "<NEW_NODE>", "a"]}}}"#);
     assert_eq!(read.shards["*"].servers, [on("a"), Placement::NewNode]);
     assert_eq!(notes[0].place.path, "clusters.*.servers[2]");
 }
 
 #[test]
-fn what_is_not_an_object_is_refused_with_its_line() {
+fn non_object_root_is_rejected_with_its_line() {
     for text in ["[]", "1", "null", "\"x\""] {
         let error = DatabaseConfig::parse("x.json", text.as_bytes()).expect_err("refused");
-        assert!(error.to_string().starts_with("x.json:1: the file: "), "{error}");
+        assert!(error.to_string().starts_with("x.json:1: top level: invalid value"), "{error}");
     }
     assert!(DatabaseConfig::parse("x.json", b"").is_err());
 }
 
 #[test]
-fn the_shipped_file_makes_the_default_rules() {
+fn shipped_file_yields_the_default_rules() {
     let (read, _) = read(include_str!("../testdata/orientdb-2.2-db-config.json"));
     assert_eq!(read.rules(), DatabaseRules::default());
     let (empty, _) = DatabaseConfig::parse("x.json", b"{}").expect("accepted");
@@ -169,17 +173,17 @@ fn the_shipped_file_makes_the_default_rules() {
     let (old, _) =
         DatabaseConfig::parse("x.json", include_bytes!("../testdata/orientdb-1.7-db-config.json"))
             .expect("accepted");
-    assert!(old.rules().shards.is_empty(), "internal and index hold nothing");
+    assert!(old.rules().shards.is_empty(), "internal and index are omitted");
 }
 
 #[test]
-fn what_the_document_is_told_is_what_holds_for_each_shard() {
+fn converted_rules_match_the_effective_rules() {
     let (read, _) = read(include_str!("../testdata/sharded-db-config.json"));
     let rules = read.rules();
     let place = |name: &str| PlaceRule::Server(name.to_owned());
     assert_eq!(rules.settings.places, [place("europe-0"), PlaceRule::NewNode]);
-    assert_eq!(rules.settings.write_quorum, core::QuorumRule::Majority, "of the star");
-    assert_eq!(rules.settings.read_quorum, core::QuorumRule::All, "of the top");
+    assert_eq!(rules.settings.write_quorum, core::QuorumRule::Majority, "inherited from *");
+    assert_eq!(rules.settings.read_quorum, core::QuorumRule::All, "inherited from the top level");
     assert_eq!(rules.settings.execution_mode, core::ExecutionMode::Asynchronous);
     assert_eq!(rules.settings.roles["archive"], Role::Replica);
     assert!(!rules.settings.auto_deploy && !rules.settings.read_your_writes);
@@ -191,7 +195,7 @@ fn what_the_document_is_told_is_what_holds_for_each_shard() {
     let europe = &rules.shards["client_europe"];
     assert_eq!((europe.owner.as_deref(), europe.read_your_writes), (Some("europe-1"), Some(true)));
     assert_eq!((&rules.shards["notes"].places, &rules.shards["notes"].owner), (&None, &None));
-    // The reader's own view and the document's agree wherever both say something.
+    // The file's effective rules and the converted rules must agree.
     for name in ["main", "client_usa", "client_europe", "notes"] {
         let effective = read.effective(name);
         let own = rules.shards.get(name).cloned().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! hazelcast.xml: OrientDB's files unchanged, every row, every default, every oddity.
+//! Tests of `hazelcast.xml`: OrientDB's own files, every setting, every default and edge cases.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -42,10 +42,8 @@ fn orientdb_22_default_file_loads_unchanged() {
     assert_eq!(read.properties.merge_next_run_delay.as_ref().map(|at| at.value), Some(15));
     assert!(notes.iter().all(|note| note.level == Level::Info), "{notes:#?}");
     let path = "hazelcast/properties/property[hazelcast.rest.enabled]";
-    assert!(
-        shown(&notes).contains(&format!("x.xml:15: {path}: is ignored: it has no meaning here"))
-    );
-    let executor = "x.xml:35: hazelcast/executor-service: is ignored: it has no meaning here";
+    assert!(shown(&notes).contains(&format!("x.xml:15: {path}: ignored: not used by Quorate")));
+    let executor = "x.xml:35: hazelcast/executor-service: ignored: not used by Quorate";
     assert_eq!(shown(&notes).last().map(String::as_str), Some(executor));
 }
 
@@ -54,12 +52,12 @@ fn orientdb_3_default_file_loads_unchanged() {
     let (read, notes) = read(include_str!("../testdata/orientdb-3.x-hazelcast.xml"));
     assert!(read.network.join.multicast.enabled);
     assert!(read.network.join.providers.is_empty());
-    let off = "x.xml:17: hazelcast/network/join/kubernetes: is ignored: it is not enabled";
+    let off = "x.xml:17: hazelcast/network/join/kubernetes: ignored: not enabled";
     assert!(shown(&notes).contains(&off.to_owned()), "{notes:#?}");
 }
 
 #[test]
-fn every_block_of_the_manuals_in_one_file_loads_unchanged() {
+fn examples_from_the_manual_load_unchanged() {
     let (read, notes) = read(include_str!("../testdata/orientdb-manual-hazelcast.xml"));
     let join = &read.network.join;
     assert!(join.multicast.enabled && !join.tcp_ip.enabled);
@@ -71,7 +69,7 @@ fn every_block_of_the_manuals_in_one_file_loads_unchanged() {
 }
 
 #[test]
-fn every_row_is_read_with_a_namespace_prefix() {
+fn all_settings_are_parsed_with_a_namespace_prefix() {
     let (read, notes) = read(include_str!("../testdata/full-hazelcast.xml"));
     assert_eq!(read.group.name, "shop");
     assert_eq!(read.group.password.expose(), "<p&w>");
@@ -123,11 +121,11 @@ fn every_row_is_read_with_a_namespace_prefix() {
     let values = values.map(|at| at.as_ref().map(|at| at.value));
     assert_eq!(values, [3, 21, 301, 10, 60, 31, 32, 3, 2].map(Some));
     assert_eq!(p.auto_remove.as_ref().map(|at| at.value), Some(AutoRemove::Never));
-    assert!(!shown(&notes).iter().any(|note| note.contains("has no meaning here")), "{notes:#?}");
+    assert!(!shown(&notes).iter().any(|note| note.contains("not used by Quorate")), "{notes:#?}");
 }
 
 #[test]
-fn an_empty_file_has_every_default_and_uses_multicast() {
+fn empty_file_uses_defaults_and_multicast() {
     let (read, notes) = read("<hazelcast/>");
     assert_eq!(read.group.name, "orientdb");
     assert_eq!(read.network.port, Port { first: 2434, auto_increment: true, count: 100 });
@@ -150,7 +148,7 @@ fn an_empty_file_has_every_default_and_uses_multicast() {
 }
 
 #[test]
-fn a_missing_enabled_means_off() {
+fn missing_enabled_attribute_means_disabled() {
     let inner = "<join><multicast/><tcp-ip><member>a</member></tcp-ip><aws/></join>\
                  <interfaces><interface>10.0.0.*</interface></interfaces><symmetric-encryption/>";
     let (read, _) = read(&in_network(inner));
@@ -160,21 +158,21 @@ fn a_missing_enabled_means_off() {
 }
 
 #[test]
-fn element_names_lose_prefix_and_case_as_in_hazelcast() {
+fn element_names_ignore_prefix_and_case() {
     let xml = "<a:Hazelcast xmlns:a='x'><b:GROUP xmlns:b='y'><Name>shop</Name></b:GROUP>\
                </a:Hazelcast>";
     assert_eq!(read(xml).0.group.name, "shop");
 }
 
 #[test]
-fn comments_cdata_and_entities_are_part_of_ordinary_text() {
+fn text_may_contain_comments_cdata_and_entities() {
     let xml = "<hazelcast><group><name>a<!-- x -->b&amp;&#x41;<![CDATA[<c>]]></name></group>\
                </hazelcast>";
     assert_eq!(read(xml).0.group.name, "ab&A<c>");
 }
 
 #[test]
-fn variables_are_replaced_once_and_an_undefined_one_stays_with_a_warning() {
+fn variables_expand_once_and_undefined_ones_warn() {
     let xml = "<hazelcast>\n<group><name>${name}-${nobody}</name></group>\n<network>\n\
                <port auto-increment=\"${auto}\">24${port}</port>\n\
                <join><multicast enabled=\"true\"/></join></network></hazelcast>";
@@ -188,21 +186,20 @@ fn variables_are_replaced_once_and_an_undefined_one_stays_with_a_warning() {
         Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::new(&lookup)).expect("accepted");
     assert_eq!(read.group.name, "${port}-${nobody}");
     assert_eq!(read.network.port, Port { first: 2434, auto_increment: false, count: 100 });
-    let warning = "x.xml:2: hazelcast/group/name: the variable ${nobody} is not defined and stays \
-                   as it is";
+    let warning = "x.xml:2: hazelcast/group/name: undefined variable ${nobody} is left unchanged";
     assert_eq!(shown(&notes), [warning]);
     assert_eq!(notes[0].level, Level::Warning);
 }
 
 #[test]
-fn a_variable_that_is_never_closed_stays_with_a_warning() {
+fn unterminated_variable_is_kept_with_a_warning() {
     let (read, notes) = read("<hazelcast><group><name>a${b</name></group><network/></hazelcast>");
     assert_eq!(read.group.name, "a${b");
     assert_eq!(notes[0].level, Level::Warning);
 }
 
 #[test]
-fn the_older_name_of_the_time_to_live_is_read() {
+fn legacy_time_to_live_element_is_accepted() {
     let inner = "<join><multicast enabled='true'>\
                  <multicast-time-to-live-seconds>9</multicast-time-to-live-seconds>\
                  </multicast></join>";
@@ -210,7 +207,7 @@ fn the_older_name_of_the_time_to_live_is_read() {
 }
 
 #[test]
-fn properties_may_be_elements_of_their_own_name() {
+fn property_may_be_written_as_an_element() {
     let xml = "<hazelcast><properties>\
                <hazelcast.max.no.heartbeat.seconds>40</hazelcast.max.no.heartbeat.seconds>\
                </properties></hazelcast>";
@@ -219,14 +216,17 @@ fn properties_may_be_elements_of_their_own_name() {
 }
 
 #[test]
-fn a_mistake_in_a_block_that_is_off_is_a_warning() {
+fn invalid_value_in_disabled_block_is_a_warning() {
     let inner = "<join><multicast enabled='true'/>\n<tcp-ip enabled='false'>\n\
                  <member>not a.host.300</member></tcp-ip></join>";
     let (read, notes) = read(&in_network(inner));
     assert!(read.network.join.multicast.enabled);
     let warning = notes.iter().find(|note| note.level == Level::Warning).expect("a warning");
     assert_eq!(warning.place.line, 3);
-    assert!(warning.message.starts_with("\"a.host.300\" would not be allowed"), "{warning}");
+    assert!(
+        warning.message.starts_with("invalid value \"a.host.300\" in a disabled block"),
+        "{warning}"
+    );
 }
 
 #[test]
@@ -234,11 +234,11 @@ fn unknown_elements_attributes_and_properties_are_noted_by_path() {
     let xml = "<hazelcast>\n<frob><x/></frob><network>\n<port speed='9'>2434</port>\n<ssl/>\
                <join><multicast enabled='true'>\n<x/></multicast></join></network>\
                <properties>\n<property name='a.b'>1</property></properties><group/></hazelcast>";
-    let ignored = "is ignored: it has no meaning here";
+    let ignored = "ignored: not used by Quorate";
     let expected = [
         format!("x.xml:2: hazelcast/frob: {ignored}"),
         format!("x.xml:3: hazelcast/network/port/@speed: {ignored}"),
-        "x.xml:4: hazelcast/network/ssl: is ignored: every byte between nodes is always encrypted"
+        "x.xml:4: hazelcast/network/ssl: ignored: traffic between nodes is always encrypted"
             .to_owned(),
         format!("x.xml:5: hazelcast/network/join/multicast/x: {ignored}"),
         format!("x.xml:6: hazelcast/properties/property[a.b]: {ignored}"),
@@ -247,22 +247,24 @@ fn unknown_elements_attributes_and_properties_are_noted_by_path() {
 }
 
 #[test]
-fn elements_that_may_occur_often_do() {
+fn repeatable_elements_may_repeat() {
     let xml = "<hazelcast><map/><map/><queue/><queue/><executor-service/><executor-service/>\
                <semaphore/><semaphore/></hazelcast>";
     assert_eq!(read(xml).0, read("<hazelcast/>").0);
 }
 
 #[test]
-fn a_second_port_counts_with_a_warning() {
+fn second_port_overrides_the_first_with_a_warning() {
     let (read, notes) = read(&in_network("<port>1</port>\n<port>2</port>"));
     assert_eq!(read.network.port.first, 2);
-    let again = "x.xml:2: hazelcast/network/port: stands here again; this one counts".to_owned();
+    let again =
+        "x.xml:2: hazelcast/network/port: duplicate setting; this one overrides the earlier one"
+            .to_owned();
     assert!(shown(&notes).contains(&again));
 }
 
 #[test]
-fn member_lists_merge_without_repetition_and_take_every_separator() {
+fn member_lists_are_merged_and_deduplicated() {
     let inner = "<join><tcp-ip enabled='yes'><member>a</member><members>b, a;c:2434\n d</members>\
                  <member-list><member>e</member></member-list><interface>b</interface>\
                  <required-member></required-member></tcp-ip></join>";
@@ -272,7 +274,7 @@ fn member_lists_merge_without_repetition_and_take_every_separator() {
 }
 
 #[test]
-fn any_outbound_port_is_no_limit() {
+fn wildcard_outbound_port_removes_the_restriction() {
     for text in ["0", "*", "33000-35000, *"] {
         let inner =
             format!("<outbound-ports><ports>1-9</ports><ports>{text}</ports></outbound-ports>");
@@ -281,14 +283,14 @@ fn any_outbound_port_is_no_limit() {
 }
 
 #[test]
-fn a_byte_order_mark_is_skipped_and_lines_stay_right() {
+fn byte_order_mark_does_not_affect_line_numbers() {
     let xml = "\u{feff}<hazelcast>\r\n<network>\r\n<port>x</port></network></hazelcast>";
     let error = Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::none()).expect_err("refused");
     assert!(error.to_string().starts_with("x.xml:3: hazelcast/network/port: "), "{error}");
 }
 
 #[test]
-fn another_encoding_is_refused_only_if_it_matters() {
+fn other_encoding_is_rejected_only_for_non_ascii_text() {
     let xml = |name: &str| {
         format!(
             "<?xml version='1.0' encoding='ISO-8859-1'?><hazelcast><group><name>{name}</name>\
@@ -317,7 +319,7 @@ fn cluster_name_sets_the_group_unless_the_group_has_a_name() {
 }
 
 #[test]
-fn encryption_without_a_passphrase_of_its_own_is_a_warning() {
+fn encryption_with_default_password_is_a_warning() {
     for inner in ["", "<password/>", "<password>thepass</password>"] {
         let block = format!(
             "<join><multicast enabled='on'/></join>\
@@ -330,7 +332,7 @@ fn encryption_without_a_passphrase_of_its_own_is_a_warning() {
 }
 
 #[test]
-fn every_element_that_may_stand_once_is_an_error_the_second_time() {
+fn duplicate_unique_element_is_an_error() {
     let once = [
         "group",
         "network",
@@ -351,7 +353,7 @@ fn every_element_that_may_stand_once_is_an_error_the_second_time() {
         let xml = format!("<hazelcast><{name}/>\n<map/>\n<{name}/></hazelcast>");
         let error = Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::none());
         let expected = format!(
-            "x.xml:3: hazelcast/{name}: stands here again, after line 1; keep one of the two"
+            "x.xml:3: hazelcast/{name}: duplicate of the entry on line 1; remove one of them"
         );
         assert_eq!(error.expect_err(name).to_string(), expected);
     }

@@ -1,4 +1,5 @@
-//! What both readers promise: every broken file a precise message, and no panic on any bytes.
+//! Tests common to both parsers: an exact message for each invalid file, size limits, and no panic
+//! on any input.
 
 mod addresses;
 mod database;
@@ -10,7 +11,7 @@ use proptest::prelude::*;
 
 use super::{Bounds, ConfigError, DatabaseConfig, Hazelcast, Settings, Variables};
 
-/// The message for a broken file, all the way to the settings.
+/// Parses an invalid file, builds the settings, and returns the error message.
 fn message(name: &str, bytes: &[u8]) -> String {
     let read = || -> Result<(), ConfigError> {
         let (mut hazelcast, mut database) = (None, None);
@@ -54,67 +55,97 @@ macro_rules! broken {
 
 broken! {
     an_end_tag_that_does_not_match_is_named: "mismatched-end.xml" =>
-        "mismatched-end.xml:3: is not well-formed XML: expected `</port>`, but `</prot>` was found";
-    a_file_that_was_cut_off_names_what_is_open: "cut-off.xml" =>
-        "cut-off.xml:3: is not well-formed XML: <network> is never closed: </network> is missing";
+        "mismatched-end.xml:3: XML syntax error: expected `</port>`, but `</prot>` was found";
+    truncated_file_names_the_unclosed_element: "cut-off.xml" =>
+        "cut-off.xml:3: XML syntax error: <network> is never closed: </network> is missing";
     another_kind_of_file_is_recognised: "wrong-root.xml" =>
-        "wrong-root.xml:2: orient-server: the outermost element is <orient-server>, but it must be <hazelcast>";
+        "wrong-root.xml:2: orient-server: expected root element <hazelcast>, found <orient-server>";
     a_second_group_is_an_error: "duplicate-group.xml" =>
-        "duplicate-group.xml:4: hazelcast/group: stands here again, after line 2; keep one of the two";
-    two_enabled_joiners_are_an_error: "two-joiners.xml" =>
-        "two-joiners.xml:5: hazelcast/network/join/tcp-ip: <multicast> and <tcp-ip> are both enabled, but only one may be; set enabled=\"false\" on the other";
+        "duplicate-group.xml:4: hazelcast/group: duplicate of the entry on line 2; remove one of \
+         them";
+    two_enabled_discovery_methods_are_an_error: "two-joiners.xml" =>
+        "two-joiners.xml:5: hazelcast/network/join/tcp-ip: <multicast> and <tcp-ip> are both \
+         enabled, but only one discovery method is allowed; set enabled=\"false\" on the other";
     a_zone_given_as_region_is_an_error: "aws-zone.xml" =>
         "aws-zone.xml:5: hazelcast/network/join/aws: \"eu-west-1a\" is an availability zone, not a region; use \"eu-west-1\"";
     an_unknown_discovery_strategy_is_an_error: "unknown-strategy.xml" =>
-        "unknown-strategy.xml:3: hazelcast/network/join/discovery-strategies/discovery-strategy: is enabled, but Quorate cannot find nodes this way yet; use <multicast>, <tcp-ip>, <aws>, <kubernetes> or --discover dns:NAME";
+        "unknown-strategy.xml:3: hazelcast/network/join/discovery-strategies/discovery-strategy: \
+         unsupported discovery method; use <multicast>, <tcp-ip>, <aws>, <kubernetes> or \
+         --discover dns:NAME";
     a_port_that_is_no_number_is_an_error: "port.xml" =>
-        "port.xml:5: hazelcast/network/port: \"24x4\" is not allowed; allowed is a port from 1 to 65535";
+        "port.xml:5: hazelcast/network/port: invalid value \"24x4\"; expected a port from 1 to \
+         65535";
     a_port_count_of_zero_is_an_error: "port-count.xml" =>
-        "port-count.xml:3: hazelcast/network/port/@port-count: \"0\" is not allowed; allowed is a whole number from 1 to 65535";
+        "port-count.xml:3: hazelcast/network/port/@port-count: invalid value \"0\"; expected a \
+         whole number from 1 to 65535";
     a_mistyped_true_is_an_error_not_a_false: "boolean.xml" =>
-        "boolean.xml:4: hazelcast/network/join/multicast/@enabled: \"ture\" is not allowed; allowed is true, yes, on, false, no or off";
+        "boolean.xml:4: hazelcast/network/join/multicast/@enabled: invalid value \"ture\"; \
+         expected true, yes, on, false, no or off";
     a_range_that_runs_backwards_is_an_error: "member-range.xml" =>
-        "member-range.xml:5: hazelcast/network/join/tcp-ip/members: \"192.168.1.9-2:2434\" is not allowed; allowed is a host, host:port, or an IPv4 address with a range or * in the last octet, such as 192.168.1.0-7:2434 or 192.168.1.* (ports 1 to 65535)";
+        "member-range.xml:5: hazelcast/network/join/tcp-ip/members: invalid value \
+         \"192.168.1.9-2:2434\"; expected a host, host:port, or an IPv4 address with a range or * \
+         in the last octet, such as 192.168.1.0-7:2434 or 192.168.1.* (ports 1 to 65535)";
     a_list_of_too_many_addresses_is_an_error: "too-many-members.xml" =>
-        "too-many-members.xml:3: hazelcast/network/join/tcp-ip: \"4608 addresses and ports\" is not allowed; allowed is at most 4096: narrow the ranges, or give each entry its port";
+        "too-many-members.xml:3: hazelcast/network/join/tcp-ip: invalid value \"4608 addresses \
+         and ports\"; expected at most 4096; narrow the ranges or give each entry an explicit port";
     a_group_that_is_no_multicast_address_is_an_error: "multicast-group.xml" =>
-        "multicast-group.xml:4: hazelcast/network/join/multicast/multicast-group: \"192.168.1.1\" is not allowed; allowed is an IPv4 multicast address, 224.0.0.0 to 239.255.255.255";
+        "multicast-group.xml:4: hazelcast/network/join/multicast/multicast-group: invalid value \
+         \"192.168.1.1\"; expected an IPv4 multicast address, 224.0.0.0 to 239.255.255.255";
     a_time_to_live_above_255_is_an_error: "time-to-live.xml" =>
-        "time-to-live.xml:4: hazelcast/network/join/multicast/multicast-time-to-live: \"256\" is not allowed; allowed is a whole number of hops from 0 to 255";
+        "time-to-live.xml:4: hazelcast/network/join/multicast/multicast-time-to-live: invalid \
+         value \"256\"; expected a whole number of hops from 0 to 255";
     an_interface_with_a_wrong_octet_is_an_error: "interface.xml" =>
-        "interface.xml:5: hazelcast/network/interfaces/interface: \"10.3.*.300\" is not allowed; allowed is an address whose parts are numbers, ranges or *, such as 10.3.10.7, 10.3.16.*, 10.3.10.4-18 or fe80::1-ff";
+        "interface.xml:5: hazelcast/network/interfaces/interface: invalid value \"10.3.*.300\"; \
+         expected an address whose parts are numbers, ranges or *, such as 10.3.10.7, 10.3.16.*, \
+         10.3.10.4-18 or fe80::1-ff";
     outbound_ports_that_run_backwards_are_an_error: "outbound-ports.xml" =>
-        "outbound-ports.xml:4: hazelcast/network/outbound-ports/ports: \"35000-33000\" is not allowed; allowed is ports and ranges of ports from 1 to 65535, separated by commas, such as 33000-35000,37000; * or 0 for any port";
+        "outbound-ports.xml:4: hazelcast/network/outbound-ports/ports: invalid value \
+         \"35000-33000\"; expected comma-separated ports or port ranges from 1 to 65535, such as \
+         33000-35000,37000, or * or 0 for any port";
     a_doctype_is_refused_before_any_entity_is_read: "doctype.xml" =>
-        "doctype.xml:2: a DOCTYPE is not allowed in a configuration file; write the text itself, or use ${variable}";
+        "doctype.xml:2: a DOCTYPE is not allowed in a configuration file; use literal text or \
+         ${variable}";
     an_unknown_entity_is_refused: "entity.xml" =>
-        "entity.xml:3: the entity &passwd; in hazelcast/group/name is not allowed in a configuration file; write the text itself, or use ${variable}";
+        "entity.xml:3: the entity &passwd; in hazelcast/group/name is not allowed in a \
+         configuration file; use literal text or ${variable}";
     a_file_that_is_not_utf8_names_the_line: "latin-1.xml" =>
-        "latin-1.xml:3: is not valid UTF-8; save the file in UTF-8";
+        "latin-1.xml:3: invalid UTF-8; save the file in UTF-8";
     a_property_that_is_no_number_is_an_error: "property.xml" =>
-        "property.xml:3: hazelcast/properties/property[hazelcast.wait.seconds.before.join]: \"5s\" is not allowed; allowed is a whole number of seconds from 0 to 86400";
+        "property.xml:3: hazelcast/properties/property[hazelcast.wait.seconds.before.join]: \
+         invalid value \"5s\"; expected a whole number of seconds from 0 to 86400";
     a_heartbeat_limit_at_the_interval_is_an_error: "heartbeat-limit.xml" =>
-        "heartbeat-limit.xml:4: hazelcast/properties/property[hazelcast.max.no.heartbeat.seconds]: a server would count as unreachable after 5 s, but it is heard only every 5 s; set it to 15 or more, or lower hazelcast.heartbeat.interval.seconds";
+        "heartbeat-limit.xml:4: \
+         hazelcast/properties/property[hazelcast.max.no.heartbeat.seconds]: the heartbeat timeout \
+         (5 s) must be longer than the heartbeat interval (5 s); set it to 15 or more, or lower \
+         hazelcast.heartbeat.interval.seconds";
     a_trailing_comma_names_its_line: "trailing-comma.json" =>
-        "trailing-comma.json:5: is not well-formed JSON: key must be a string (column 3)";
+        "trailing-comma.json:5: JSON syntax error: key must be a string (column 3)";
     an_unknown_quorum_word_is_an_error: "write-quorum.json" =>
-        "write-quorum.json:3: writeQuorum: \"most\" is not allowed; allowed is a number from 1 to 64, \"majority\", \"all\" or \"localDataCenter\"";
+        "write-quorum.json:3: writeQuorum: invalid value \"most\"; expected a number from 1 to \
+         64, \"majority\", \"all\" or \"localDataCenter\"";
     an_unknown_role_is_an_error: "role.json" =>
-        "role.json:4: servers.europe-1: \"slave\" is not allowed; allowed is \"master\" or \"replica\"";
+        "role.json:4: servers.europe-1: invalid value \"slave\"; expected \"master\" or \
+         \"replica\"";
     an_unknown_strategy_is_an_error: "strategy.json" =>
-        "strategy.json:3: newNodeStrategy: \"elastic\" is not allowed; allowed is \"static\" or \"dynamic\"";
+        "strategy.json:3: newNodeStrategy: invalid value \"elastic\"; expected \"static\" or \
+         \"dynamic\"";
     a_server_name_with_a_dot_is_an_error: "server-name.json" =>
-        "server-name.json:6: clusters.*.servers[1]: \"node.example.org\" is not allowed; allowed is <NEW_NODE>, or a server's name: 1 to 64 letters, digits, - or _";
+        "server-name.json:6: clusters.*.servers[1]: invalid value \"node.example.org\"; expected \
+         <NEW_NODE> or a server name (1 to 64 letters, digits, - or _)";
     local_data_center_without_data_centers_is_an_error: "local-data-center.json" =>
-        "local-data-center.json:4: clusters.client.writeQuorum: \"localDataCenter\" is not allowed; allowed is a number from 1 to 64, \"majority\" or \"all\"; or this one, with \"dataCenters\"";
-    a_key_that_stands_twice_is_an_error: "duplicate-key.json" =>
-        "duplicate-key.json:4: writeQuorum: stands here again, after line 2; keep one of the two";
+        "local-data-center.json:4: clusters.client.writeQuorum: invalid value \
+         \"localDataCenter\"; expected a number from 1 to 64, \"majority\" or \"all\" \
+         (\"localDataCenter\" requires \"dataCenters\")";
+    a_duplicate_key_is_an_error: "duplicate-key.json" =>
+        "duplicate-key.json:4: writeQuorum: duplicate of the entry on line 2; remove one of them";
     a_negative_removal_time_is_an_error: "auto-remove.json" =>
-        "auto-remove.json:2: autoRemoveOfflineServers: \"-2\" is not allowed; allowed is -1 (never), 0 (at once) or a whole number of milliseconds";
+        "auto-remove.json:2: autoRemoveOfflineServers: invalid value \"-2\"; expected -1 (never), \
+         0 (immediately) or a whole number of milliseconds";
     a_flag_that_is_no_boolean_is_an_error: "auto-deploy.json" =>
-        "auto-deploy.json:2: autoDeploy: \"yes\" is not allowed; allowed is true or false";
+        "auto-deploy.json:2: autoDeploy: invalid value \"yes\"; expected true or false";
     a_server_in_two_data_centers_is_an_error: "two-centers.json" =>
-        "two-centers.json:4: dataCenters.austin.servers[1]: stands here again, after line 3; keep one of the two";
+        "two-centers.json:4: dataCenters.austin.servers[1]: duplicate of the entry on line 3; \
+         remove one of them";
 }
 
 const SEEDS: [&[u8]; 7] = [
@@ -127,7 +158,7 @@ const SEEDS: [&[u8]; 7] = [
     include_bytes!("../testdata/sharded-db-config.json"),
 ];
 
-/// Words that the readers look for, to get past the first checks.
+/// Tokens that the parsers recognize, so that generated input gets past the first checks.
 const WORDS: [&str; 24] = [
     "<hazelcast>",
     "</hazelcast>",
@@ -155,8 +186,8 @@ const WORDS: [&str; 24] = [
     "\u{e9}\0",
 ];
 
-/// Reads `bytes` as either file, to the end. It is enough that nothing panics or hangs, and that
-/// an accepted file makes settings or a named error.
+/// Parses `bytes` as both file types and builds the settings. Checks that nothing panics or hangs,
+/// and that accepted input yields usable settings.
 fn survive(bytes: &[u8]) {
     let lookup = |name: &str| name.starts_with('a').then(|| name.repeat(3));
     let hazelcast = Hazelcast::parse("x.xml", bytes, &Variables::new(&lookup));
@@ -177,19 +208,19 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn no_bytes_make_the_readers_panic(bytes in prop::collection::vec(any::<u8>(), 0..512)) {
+    fn random_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..512)) {
         survive(&bytes);
     }
 
     #[test]
-    fn no_sequence_of_meaningful_words_makes_the_readers_panic(
+    fn random_token_sequences_never_panic(
         words in prop::collection::vec(prop::sample::select(&WORDS[..]), 0..40),
     ) {
         survive(words.concat().as_bytes());
     }
 
     #[test]
-    fn no_mutation_of_a_valid_file_makes_the_readers_panic(
+    fn mutated_valid_files_never_panic(
         seed in 0..SEEDS.len(),
         edits in prop::collection::vec(
             (any::<prop::sample::Index>(), 0..24_usize, prop::sample::select(&WORDS[..]), any::<u8>()),
@@ -215,7 +246,7 @@ fn parse(xml: &str) -> Result<Hazelcast, ConfigError> {
 }
 
 #[test]
-fn a_file_beyond_a_mebibyte_is_refused_unread() {
+fn oversized_file_is_rejected() {
     let folder = tempfile::tempdir().expect("a scratch directory");
     let path = folder.path().join("big.xml");
     let mut bytes = b"<hazelcast>".to_vec();
@@ -229,14 +260,14 @@ fn a_file_beyond_a_mebibyte_is_refused_unread() {
 }
 
 #[test]
-fn a_missing_file_is_named() {
+fn missing_file_error_names_the_path() {
     let path = std::path::Path::new("/nowhere/hazelcast.xml");
     let error = Hazelcast::load(path, &Variables::none()).expect_err("no such file");
     assert!(error.to_string().starts_with("/nowhere/hazelcast.xml: cannot be read: "), "{error}");
 }
 
 #[test]
-fn nesting_beyond_the_bound_is_refused() {
+fn excessive_nesting_is_rejected() {
     let deep = format!("<hazelcast>{}{}</hazelcast>", "<a>".repeat(40), "</a>".repeat(40));
     assert!(matches!(parse(&deep), Err(ConfigError::Bound { max: Bounds::DEPTH, .. })));
     let deep = format!("{{\"x\": {}{}}}", "[".repeat(100_000), "]".repeat(100_000));
@@ -245,7 +276,7 @@ fn nesting_beyond_the_bound_is_refused() {
 }
 
 #[test]
-fn more_elements_or_attributes_than_the_bound_are_refused() {
+fn too_many_elements_or_attributes_are_rejected() {
     let many = format!("<hazelcast>{}</hazelcast>", "<a/>".repeat(Bounds::ELEMENTS));
     assert!(matches!(parse(&many), Err(ConfigError::Bound { max: Bounds::ELEMENTS, .. })));
     let all: String = (0..=Bounds::ATTRIBUTES).map(|n| format!(" a{n}=''")).collect();
@@ -254,7 +285,7 @@ fn more_elements_or_attributes_than_the_bound_are_refused() {
 }
 
 #[test]
-fn a_variable_cannot_grow_a_text_without_bound() {
+fn variable_expansion_is_limited() {
     let lookup = |_: &str| Some("x".repeat(1_000));
     let xml = format!("<hazelcast><group><name>{}</name></group></hazelcast>", "${a}".repeat(200));
     let read = Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::new(&lookup));
@@ -262,18 +293,18 @@ fn a_variable_cannot_grow_a_text_without_bound() {
 }
 
 #[test]
-fn notes_are_bounded_and_the_last_says_how_many_are_missing() {
+fn notes_are_limited_and_report_the_omitted_count() {
     let xml = format!("<hazelcast>{}</hazelcast>", "<a/>".repeat(1_000));
     let (_, notes) =
         Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::none()).expect("accepted");
     assert_eq!(notes.len(), Bounds::NOTES);
     let last = notes.last().expect("a note");
     // 1,000 unknown elements and the missing group.
-    assert_eq!(last.message, "and 746 more remarks that are not shown");
+    assert_eq!(last.message, "746 more notes are not shown");
 }
 
 #[test]
-fn no_error_or_note_or_debug_output_holds_a_password() {
+fn notes_and_debug_output_never_contain_passwords() {
     let xml = br#"<hazelcast>
         <group><name>a</name><password>hush-1</password></group>
         <network><join><aws enabled="false"><secret-key>hush-2</secret-key></aws></join>
@@ -289,12 +320,12 @@ fn no_error_or_note_or_debug_output_holds_a_password() {
 }
 
 #[test]
-fn no_message_holds_a_control_character_of_the_file() {
+fn messages_escape_control_characters() {
     let escape = "\u{1b}[31m";
     let xml = format!(
         "<hazelcast><properties><property name='{escape}'>1</property></properties><network><port>{escape}</port></network></hazelcast>"
     );
-    let error = parse(&xml).expect_err("no port").to_string();
+    let error = parse(&xml).expect_err("not a valid port").to_string();
     assert!(!error.contains('\u{1b}'), "{error}");
     let xml = xml.replace(&format!("<port>{escape}"), "<port>");
     let (_, notes) = Hazelcast::parse("x.xml", xml.as_bytes(), &Variables::none()).expect("read");
@@ -310,7 +341,7 @@ fn no_message_holds_a_control_character_of_the_file() {
 }
 
 #[test]
-fn the_space_between_elements_counts_for_nothing() {
+fn whitespace_between_elements_does_not_count_as_text() {
     let indent = " ".repeat(Bounds::TEXT_BYTES / 2);
     let map = format!("\n{indent}<map/>");
     let xml =

@@ -1,4 +1,4 @@
-//! From the files to what a node is started with.
+//! Tests of how the two files are merged into `Settings`.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -13,7 +13,7 @@ fn of(xml: &str) -> (Settings, Vec<Note>) {
     Settings::new(Some(read), None).expect("settings")
 }
 
-/// A file with these properties (the part of the name after `hazelcast.`) and nothing else.
+/// Builds a file that contains only these properties. Names omit the `hazelcast.` prefix.
 fn with(properties: &[(&str, u32)]) -> String {
     let all: String = properties
         .iter()
@@ -32,7 +32,7 @@ fn warnings(notes: &[Note]) -> usize {
 }
 
 #[test]
-fn without_files_quorates_own_timings_and_orientdbs_network_hold() {
+fn defaults_are_quorate_timings_and_orientdb_network() {
     let (settings, notes) = Settings::new(None, None).expect("settings");
     assert_eq!(settings.timings, Timings::default());
     assert_eq!(settings.group, "orientdb");
@@ -47,7 +47,7 @@ fn without_files_quorates_own_timings_and_orientdbs_network_hold() {
 }
 
 #[test]
-fn orientdbs_default_files_keep_elections_fast_and_their_own_limits() {
+fn orientdb_default_file_keeps_fast_elections() {
     let (settings, notes) = of(include_str!("../testdata/orientdb-2.2-hazelcast.xml"));
     let expected = Timings {
         max_no_heartbeat: Duration::from_secs(30),
@@ -60,7 +60,7 @@ fn orientdbs_default_files_keep_elections_fast_and_their_own_limits() {
 }
 
 #[test]
-fn every_row_reaches_the_settings() {
+fn all_file_values_reach_the_settings() {
     let (settings, _) = of(include_str!("../testdata/full-hazelcast.xml"));
     assert_eq!((settings.group.as_str(), settings.password.expose()), ("shop", "<p&w>"));
     assert!(!settings.password_is_public());
@@ -80,7 +80,7 @@ fn every_row_reaches_the_settings() {
 }
 
 #[test]
-fn the_leaders_heartbeat_stays_well_below_the_election_time_whatever_the_interval() {
+fn election_timeout_scales_with_the_heartbeat() {
     for (interval, heartbeat_ms) in [(1, 100), (5, 100), (10, 200), (50, 1_000), (3_600, 1_000)] {
         let (settings, _) = of(&with(&[(INTERVAL, interval), (LIMIT, interval * 6)]));
         let timings = settings.timings;
@@ -92,25 +92,24 @@ fn the_leaders_heartbeat_stays_well_below_the_election_time_whatever_the_interva
 }
 
 #[test]
-fn a_limit_below_three_intervals_is_a_warning_and_kept() {
+fn timeout_below_three_intervals_is_kept_with_a_warning() {
     let (settings, notes) = of(&with(&[(INTERVAL, 5), (LIMIT, 14)]));
     assert_eq!(settings.timings.max_no_heartbeat, Duration::from_secs(14));
     let shown: Vec<String> = notes.iter().map(ToString::to_string).collect();
-    let expected = "x.xml:3: hazelcast/properties/property[hazelcast.max.no.heartbeat.seconds]: is \
-                    less than three heartbeat intervals: a short pause may remove healthy servers; \
-                    15 or more is safe";
+    let expected = "x.xml:3: hazelcast/properties/property[hazelcast.max.no.heartbeat.seconds]: shorter than \
+         three heartbeat intervals, so a brief pause may remove healthy servers; use 15 or more";
     assert!(shown.contains(&expected.to_owned()), "{shown:#?}");
     assert_eq!(warnings(&of(&with(&[(INTERVAL, 5), (LIMIT, 15)])).1), 0);
 }
 
 #[test]
-fn a_limit_near_the_election_time_is_a_warning() {
+fn heartbeat_timeout_near_the_election_timeout_is_a_warning() {
     assert_eq!(warnings(&of(&with(&[(LIMIT, 1)])).1), 1);
     assert_eq!(warnings(&of(&with(&[(LIMIT, 2)])).1), 0);
 }
 
 #[test]
-fn an_interval_without_a_limit_leaves_room_for_lost_heartbeats() {
+fn heartbeat_timeout_defaults_to_six_intervals() {
     let limit = |interval| of(&with(&[(INTERVAL, interval)])).0.timings.max_no_heartbeat;
     assert_eq!(limit(5), Duration::from_secs(30));
     assert_eq!(limit(20), Duration::from_secs(120));
@@ -118,21 +117,21 @@ fn an_interval_without_a_limit_leaves_room_for_lost_heartbeats() {
 }
 
 #[test]
-fn a_wait_of_nothing_still_listens_for_two_announcements() {
+fn zero_wait_is_raised_to_two_announcement_intervals() {
     let (settings, notes) = of(&with(&[(WAIT, 0)]));
     assert_eq!(settings.timings.found_wait, settings.timings.announce_seeking * 2);
     assert_eq!(warnings(&notes), 1);
 }
 
 #[test]
-fn a_node_defers_longer_than_the_other_waits() {
+fn defer_wait_exceeds_the_bootstrap_wait() {
     let (settings, _) = of(&with(&[(WAIT, 7)]));
     assert_eq!(settings.timings.found_wait, Duration::from_secs(7));
     assert!(settings.timings.defer_wait > settings.timings.found_wait);
 }
 
 #[test]
-fn the_longest_wait_bounds_both_waits_together() {
+fn max_wait_limits_the_sum_of_both_waits() {
     let (settings, notes) = of(&with(&[(WAIT, 5), (MAX_WAIT, 8)]));
     assert_eq!(settings.timings.found_wait, Duration::from_secs(5));
     assert_eq!(settings.timings.defer_wait, Duration::from_secs(3));
@@ -143,7 +142,7 @@ fn the_longest_wait_bounds_both_waits_together() {
 }
 
 #[test]
-fn the_multicast_timeout_counts_when_there_is_no_wait() {
+fn multicast_timeout_applies_without_the_wait_property() {
     let xml = |enabled: bool, properties: &str| {
         format!(
             "<hazelcast><network><join><multicast enabled='{enabled}'>\
@@ -159,7 +158,7 @@ fn the_multicast_timeout_counts_when_there_is_no_wait() {
 }
 
 #[test]
-fn the_removal_time_of_the_json_wins_over_the_property_with_a_warning() {
+fn json_auto_remove_overrides_the_property_with_a_warning() {
     let xml = b"<hazelcast><properties>\
         <property name='distributed.autoRemoveOfflineServers'>100</property></properties>\
         </hazelcast>";

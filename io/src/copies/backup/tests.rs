@@ -1,4 +1,4 @@
-//! Backups that lie on another file system than the copies.
+//! Archiving, including to a different file system.
 
 use tempfile::TempDir;
 
@@ -10,7 +10,7 @@ fn names(of: &Path) -> Vec<String> {
     list(of).unwrap().iter().map(|path| name_of(path).to_owned()).collect()
 }
 
-/// The directory of a copy; a broken one cannot be copied whole.
+/// Creates a copy's directory. Copying a broken one fails partway.
 fn copy(dir: &TempDir, broken: bool) -> PathBuf {
     let copy = dir.path().join("copy");
     make_dir(&copy).unwrap();
@@ -25,19 +25,19 @@ fn copy(dir: &TempDir, broken: bool) -> PathBuf {
 }
 
 #[test]
-fn a_backup_that_was_cut_short_takes_no_whole_ones_place() {
+fn unfinished_archive_does_not_displace_a_complete_one() {
     let dir = TempDir::new().unwrap();
     let of = dir.path().join("backups");
     let copied = |from: &Path, to: &Path| spare::copy(dir.path(), None, from, to);
     let whole: Vec<String> = (1..=3).map(|n| format!("2026010{n}T000000Z-main-{n}")).collect();
     whole.iter().for_each(|name| make_dir(&of.join(name)).unwrap());
-    // Each attempt has a time of its own, and so a name.
+    // Each attempt has its own timestamp, and thus its own name.
     for second in 0..5 {
         let to = of.join(format!("20260201T00000{second}Z-main-4"));
         assert!(copy_whole(&copy(&dir, true), &to, copied).is_err());
-        assert_eq!(names(&of), whole, "nothing is left of it");
+        assert_eq!(names(&of), whole, "the failed attempt leaves nothing behind");
     }
-    // A process that is killed leaves what it has copied.
+    // A killed process leaves its partial archive behind.
     for second in 0..5 {
         let left = format!("20260202T00000{second}Z-main-4.{UNFINISHED}");
         make_dir(&of.join(left)).unwrap();
@@ -46,7 +46,7 @@ fn a_backup_that_was_cut_short_takes_no_whole_ones_place() {
     thin_out(&of, MAIN, &of.join(&whole[2])).unwrap();
     assert!(whole.iter().all(|name| of.join(name).exists()), "{:?}", names(&of));
     remove_unfinished(&of, MAIN).unwrap();
-    assert_eq!(names(&of).len(), 4, "that of another shard may be under way");
+    assert_eq!(names(&of).len(), 4, "another shard's unfinished archive may still be in progress");
     let newest = of.join("20260203T000000Z-main-4");
     copy_whole(&copy(&dir, false), &newest, copied).unwrap();
     thin_out(&of, MAIN, &newest).unwrap();
@@ -55,7 +55,7 @@ fn a_backup_that_was_cut_short_takes_no_whole_ones_place() {
 }
 
 #[test]
-fn what_is_put_away_stays_though_the_clock_was_years_ahead_before() {
+fn newest_archive_is_kept_although_older_ones_have_future_timestamps() {
     let dir = TempDir::new().unwrap();
     let of = dir.path().join("backup").join("databases").join("demo");
     for n in 1..=3 {
@@ -69,7 +69,7 @@ fn what_is_put_away_stays_though_the_clock_was_years_ahead_before() {
 }
 
 #[test]
-fn nobody_puts_copies_away_under_a_name_that_is_busy() {
+fn archiving_fails_while_the_name_is_locked() {
     let dir = TempDir::new().unwrap();
     let name = ("demo".to_owned(), MAIN.to_owned());
     let of = dir.path().join("backup/databases/demo");

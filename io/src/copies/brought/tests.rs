@@ -1,4 +1,4 @@
-//! What is brought is what was there, at its new position, and what it was taken from stays as it was.
+//! An import reproduces the source at a new position and leaves the source unchanged.
 
 use quorate_core::configuration::Origin;
 use quorate_core::engine::{Engine as _, Reader as _, SqlLimits, Statement, Transaction, Value};
@@ -19,15 +19,15 @@ fn sql(text: &str) -> Transaction {
     Transaction { statements: vec![Statement::with(text, Vec::new())] }
 }
 
-/// Only a position at which copies were compared, as `core` writes it.
+/// A verification mark entry, as `core` encodes it.
 fn mark() -> bytes::Bytes {
     let mark = [vec![2], vec![0; 16]].concat().into();
-    assert!(is_mark(&mark), "it is written in another way");
+    assert!(is_mark(&mark), "the encoding of marks has changed");
     mark
 }
 
-/// A directory that was another node's, with a copy of so many rows and a log of so many entries,
-/// behind which the copy was compared so many times.
+/// A data directory with a previous identity whose copy has `rows` rows, and whose log has
+/// `entries` entries followed by `marks` verification marks.
 fn moved_aside(rows: i64, entries: u64, marks: u64) -> (TempDir, NodeId, NodeId) {
     let dir = TempDir::new().unwrap();
     let data = DataDir::lock(dir.path()).unwrap();
@@ -70,7 +70,7 @@ fn rows(engine: &SqliteEngine) -> Value {
 }
 
 #[test]
-fn what_was_moved_aside_becomes_a_copy_at_its_new_position_as_often_as_it_is_asked_for() {
+fn import_creates_a_copy_at_the_new_position_and_is_idempotent() {
     let (dir, was, node) = moved_aside(100, 5, 0);
     let files = Files::new(dir.path());
     for _ in 0..2 {
@@ -84,12 +84,12 @@ fn what_was_moved_aside_becomes_a_copy_at_its_new_position_as_often_as_it_is_ask
     }
     let aside = store::put_aside(dir.path(), was).unwrap().unwrap();
     let old = Files::new(&aside).open(OLD, Generation(4)).unwrap();
-    assert_eq!(rows(&old), Value::Integer(100), "it stays as it was");
+    assert_eq!(rows(&old), Value::Integer(100), "the source is unchanged");
     assert_ne!(was, node);
 }
 
 #[test]
-fn a_copy_whose_log_ends_with_a_mark_is_brought() {
+fn copy_whose_log_ends_with_marks_is_imported() {
     for marks in [1, 3] {
         let (dir, was, _) = moved_aside(7, 5, marks);
         let files = Files::new(dir.path());
@@ -100,7 +100,7 @@ fn a_copy_whose_log_ends_with_a_mark_is_brought() {
 }
 
 #[test]
-fn a_copy_that_lacks_an_entry_of_its_log_is_refused() {
+fn copy_that_is_behind_its_log_is_rejected() {
     let (dir, was, _) = moved_aside(3, 6, 0);
     let files = Files::new(dir.path());
     let refused =
@@ -110,7 +110,7 @@ fn a_copy_that_lacks_an_entry_of_its_log_is_refused() {
 }
 
 #[test]
-fn what_is_not_there_is_named() {
+fn missing_source_is_reported() {
     let (dir, was, _) = moved_aside(3, 5, 0);
     let files = Files::new(dir.path());
     let former = Former::default();
@@ -122,7 +122,7 @@ fn what_is_not_there_is_named() {
 }
 
 #[test]
-fn what_does_not_fit_is_not_brought_and_takes_no_room() {
+fn import_without_disk_space_fails_and_leaves_nothing() {
     let (dir, was, _) = moved_aside(3, 5, 0);
     let files = Files::new(dir.path());
     let import = || files.import(&Former::default(), (NEW, Generation(1)), origin(was), (AT, &[]));
@@ -135,7 +135,7 @@ fn what_does_not_fit_is_not_brought_and_takes_no_room() {
 }
 
 #[test]
-fn all_copies_together_have_to_fit_a_second_time() {
+fn space_check_covers_all_copies_together() {
     let dir = TempDir::new().unwrap();
     let files = Files::new(dir.path());
     let copies = [(OLD, Generation(1)), (NEW, Generation(2))];

@@ -1,4 +1,4 @@
-//! What a failed sync leaves behind is worth nothing, though it can be read.
+//! A partly received file is discarded after a failed sync, even though it is still readable.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ use crate::copies::UploadFile;
 const LOG: LogId = LogId(7);
 const STAGE: StageId = StageId { term: Term(3), number: 2 };
 
-/// A file in the form of a copy.
+/// The bytes of a valid copy.
 fn content() -> Vec<u8> {
     let dir = TempDir::new().unwrap();
     let (files, made) = (Files::new(dir.path()), dir.path().join("made.sqlite"));
@@ -28,16 +28,16 @@ fn content() -> Vec<u8> {
     std::fs::read(files.upload(LOG, 9)).unwrap()
 }
 
-/// All of it has come, and the system has told of a part that it is not on the disk.
+/// A fully received file whose background sync has failed.
 fn unsynced(files: &Files, stage: Option<StageId>, content: &[u8]) -> Incoming {
     let (mut taken, known) = begin(files, stage, content);
-    assert!(known.is_empty(), "there is nothing to go on with");
+    assert!(known.is_empty(), "no partial file is left to resume");
     for (number, part) in (0_u64..).zip(content.chunks(4096)) {
         let (hash, data) = (*blake3::hash(part).as_bytes(), Bytes::copy_from_slice(part));
         let len = u32::try_from(part.len()).unwrap();
         taken.write(number * 4096, len, hash, &ChunkData::Plain(data)).unwrap();
     }
-    // Nothing can be made durable there, and that is what is answered.
+    // Syncing `/dev/null` always fails.
     let nowhere = File::open("/dev/null").unwrap();
     taken.flusher = Flusher::start(&nowhere, &taken.dir).unwrap();
     taken.flusher.flush();
@@ -53,7 +53,7 @@ fn begin(files: &Files, stage: Option<StageId>, content: &[u8]) -> (Incoming, Ve
 }
 
 #[test]
-fn a_file_of_which_a_sync_has_failed_is_not_kept_and_nothing_of_it_is_gone_on_with() {
+fn file_is_discarded_after_a_failed_sync() {
     let content = content();
     let bytes = content.len() as u64;
     for stage in [Some(STAGE), None] {
@@ -66,7 +66,7 @@ fn a_file_of_which_a_sync_has_failed_is_not_kept_and_nothing_of_it_is_gone_on_wi
             None => taken.finish(bytes, at, Generation(2)),
         };
         assert!(matches!(kept, Err(Fault::Io(_))), "{stage:?}: {kept:?}");
-        // Neither after a transfer that was given up.
+        // The same holds for an abandoned transfer.
         drop(unsynced(&files, stage, &content));
         let (_, known) = begin(&files, stage, &content);
         assert!(known.is_empty(), "{stage:?}");

@@ -1,4 +1,4 @@
-//! What goes when there is no room, and what never does.
+//! Which archives are evicted when disk space runs out, and which never are.
 
 use quorate_core::Generation;
 use quorate_core::copies::FileShape;
@@ -9,14 +9,14 @@ use crate::copies::Incoming;
 
 const LOG: LogId = LogId(7);
 const LIVE: Generation = Generation(3);
-/// How long each copy is that was put away.
+/// The size of each archive.
 const BYTES: u64 = 1 << 20;
 
 fn main_of_demo() -> (String, String) {
     ("demo".to_owned(), "main".to_owned())
 }
 
-/// Copies that were put away, the oldest of which is not of the shard with a live copy.
+/// A server with one live copy and several archives, the oldest of which belongs to another shard.
 struct Server {
     dir: TempDir,
     files: Files,
@@ -51,12 +51,12 @@ impl Server {
         self.dir.path().join("backup").join(name)
     }
 
-    /// Which are left, by their places in [`PUT_AWAY`].
+    /// The indexes in [`PUT_AWAY`] of the archives that still exist.
     fn left(&self) -> Vec<usize> {
         (0..PUT_AWAY.len()).filter(|at| self.path(PUT_AWAY[*at]).exists()).collect()
     }
 
-    /// Has a copy of this length come while so many bytes are missing for it.
+    /// Starts receiving a copy while the disk is `missing` bytes short.
     fn receive(&self, missing: u64) -> Result<(), Fault> {
         let shape = FileShape { bytes: 5 * BYTES, chunk: 4096 };
         room::FREE.set(Some(0));
@@ -69,16 +69,16 @@ impl Server {
 }
 
 #[test]
-fn the_oldest_copies_that_were_put_away_make_room_for_one_that_comes() {
+fn oldest_archives_are_evicted_for_an_incoming_copy() {
     let server = Server::new();
     server.receive(0).unwrap();
     assert_eq!(server.left(), [0, 1, 2, 3, 4, 5, 6]);
-    // Those of the shard itself first, and no more than needed.
+    // The shard's own archives go first, and no more than necessary.
     server.receive(1).unwrap();
     assert_eq!(server.left(), [0, 1, 2, 4, 5, 6]);
     server.receive(BYTES + 1).unwrap();
     assert_eq!(server.left(), [1, 2, 5, 6]);
-    // Then what else is not the last of its shard.
+    // Then other archives that are not the last of their shard.
     server.receive(BYTES).unwrap();
     assert_eq!(server.left(), [2, 5, 6]);
     let refused = server.receive(1);
@@ -87,7 +87,7 @@ fn the_oldest_copies_that_were_put_away_make_room_for_one_that_comes() {
 }
 
 #[test]
-fn no_copy_that_was_put_away_goes_in_vain() {
+fn nothing_is_evicted_if_that_would_not_free_enough() {
     let server = Server::new();
     let refused = server.receive(4 * BYTES + 1);
     assert!(matches!(refused, Err(Fault::Full(_))), "{refused:?}");
@@ -97,7 +97,7 @@ fn no_copy_that_was_put_away_goes_in_vain() {
 }
 
 #[test]
-fn the_last_copy_of_a_shard_stays_if_none_lies_in_its_place() {
+fn last_archive_is_kept_if_the_shard_has_no_live_copy() {
     let server = Server::new();
     std::fs::remove_dir_all(server.files.shard(LOG).join(LIVE.to_string())).unwrap();
     server.receive(3 * BYTES).unwrap();
@@ -106,7 +106,7 @@ fn the_last_copy_of_a_shard_stays_if_none_lies_in_its_place() {
 }
 
 #[test]
-fn what_a_dropped_database_has_left_may_go() {
+fn archive_of_a_dropped_database_is_marked_evictable() {
     let server = Server::new();
     server.files.tidy(LOG, None, false, &main_of_demo()).unwrap();
     let put_away = list(&server.path("databases/demo")).unwrap();
@@ -115,7 +115,7 @@ fn what_a_dropped_database_has_left_may_go() {
 }
 
 #[test]
-fn logs_that_run_short_of_room_get_that_of_copies_that_were_put_away() {
+fn archives_are_evicted_to_restore_the_log_reserve() {
     let server = Server::new();
     room::FREE.set(Some(0));
     let needed = room::missing(server.dir.path(), 0).unwrap();
@@ -124,7 +124,7 @@ fn logs_that_run_short_of_room_get_that_of_copies_that_were_put_away() {
         server.files.leave_room().unwrap();
         assert_eq!(server.left(), left);
     }
-    // Never the last of a shard that is still here, nor what is somebody's own.
+    // The last archive of a shard that is still here and the operator's files are never evicted.
     room::FREE.set(Some(0));
     server.files.leave_room().unwrap();
     room::FREE.set(None);
@@ -132,7 +132,7 @@ fn logs_that_run_short_of_room_get_that_of_copies_that_were_put_away() {
 }
 
 #[test]
-fn a_file_is_copied_into_room_of_its_own_and_over_no_other() {
+fn copy_file_checks_space_and_never_overwrites() {
     let server = Server::new();
     let [from, to, third, empty] = ["a", "b", "c", "d"].map(|name| server.dir.path().join(name));
     let content = vec![7; (1 << 20) + 5];
@@ -141,7 +141,7 @@ fn a_file_is_copied_into_room_of_its_own_and_over_no_other() {
     copy(&to).unwrap();
     assert!(std::fs::read(&to).unwrap() == content);
     assert!(matches!(copy(&to), Err(Fault::Io(_))));
-    // One that is far too long takes no room, and costs no copy that was put away.
+    // A file that is far too large allocates nothing and evicts no archive.
     File::create(&from).and_then(|file| file.set_len(1 << 43)).unwrap();
     assert!(matches!(copy(&third), Err(Fault::Full(_))));
     assert_eq!(third.metadata().unwrap().blocks(), 0);
@@ -151,7 +151,7 @@ fn a_file_is_copied_into_room_of_its_own_and_over_no_other() {
 }
 
 #[test]
-fn without_anything_to_remove_nobody_waits_for_room() {
+fn no_wait_for_free_space_if_nothing_was_evicted() {
     let dir = TempDir::new().unwrap();
     room::FREE.set(Some(0));
     let began = std::time::Instant::now();
@@ -161,10 +161,10 @@ fn without_anything_to_remove_nobody_waits_for_room() {
 }
 
 #[test]
-fn copies_whose_room_does_not_come_take_no_others_along() {
+fn eviction_is_suspended_after_it_frees_no_space() {
     let server = Server::new();
     let one = |at: usize| vec![Spare { path: server.path(PUT_AWAY[at]), bytes: 1 << 50 }];
-    // Far more than the disk has: what this one had is not seen in it.
+    // Ask for far more than the disk holds, so that the eviction appears to free nothing.
     let (needed, mut in_vain) = ((server.dir.path(), 1 << 45), None);
     remove(&mut in_vain, one(0), needed, "a test").unwrap();
     assert!(in_vain.is_some());

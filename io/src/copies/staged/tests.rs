@@ -1,4 +1,5 @@
-//! Files from outside as copies: what is taken is what was given, and what is refused changes nothing.
+//! Restoring external files: accepted content is preserved, and rejected files leave nothing
+//! behind.
 
 use bytes::Bytes;
 use quorate_core::copies::{ChunkData, FileShape};
@@ -14,7 +15,7 @@ use crate::engine::SqliteEngine;
 const LOG: LogId = LogId(7);
 const STAGE: StageId = StageId { term: Term(3), number: 2 };
 
-/// A connection that is none of an engine's. An engine must be the first to use SQLite in a process.
+/// A plain SQLite connection. An engine must be the first to use SQLite in a process.
 fn outside(path: &Path) -> Connection {
     let nowhere = SqliteEngine::open(Path::new("/nowhere"));
     assert!(nowhere.is_err());
@@ -32,7 +33,7 @@ fn server() -> (TempDir, Files) {
     (dir, files)
 }
 
-/// An ordinary database that these statements make.
+/// The bytes of a plain database created by `sql`.
 fn database(sql: &str) -> Vec<u8> {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("made.sqlite");
@@ -51,10 +52,10 @@ fn hand(files: &Files, content: &[u8]) -> UploadFile {
 fn refusal(content: &[u8]) -> String {
     let (dir, files) = server();
     let mut file = hand(&files, content);
-    let said = file.check().expect_err("it is refused").to_string();
+    let said = file.check().expect_err("the file is rejected").to_string();
     drop(file);
     let left = std::fs::read_dir(dir.path().join("shards/7")).unwrap();
-    assert_eq!(left.count(), 1, "nothing of it stays");
+    assert_eq!(left.count(), 1, "the upload is removed");
     said
 }
 
@@ -66,7 +67,7 @@ const ROWS: &str = "CREATE TABLE t (k TEXT PRIMARY KEY, v);
       INSERT INTO t SELECT 'key ' || i, randomblob(100) FROM n;
     PRAGMA user_version = 12;";
 
-/// The rows of `t` as one text.
+/// The rows of `t` as a single string.
 fn rows(path: &Path) -> String {
     let conn = outside(path);
     let sql = "SELECT group_concat(rowid || k || hex(v)) FROM t";
@@ -74,14 +75,14 @@ fn rows(path: &Path) -> String {
 }
 
 #[test]
-fn an_ordinary_database_becomes_a_copy_that_is_written_as_any_other() {
+fn plain_database_becomes_a_writable_copy() {
     for wal in ["", "PRAGMA journal_mode = WAL;"] {
         let content = database(&format!("{wal}{ROWS}"));
         let ((_keep, files), (_away, others)) = (server(), server());
         let mut file = hand(&files, &content);
         file.check().unwrap();
         files.stage_own(LOG, STAGE, 9).unwrap();
-        // The other server has it in chunks.
+        // The other server receives the file in chunks.
         let given = Outgoing::of_upload(&files, LOG, 9).unwrap();
         let shape = FileShape { bytes: given.bytes(), chunk: 4096 };
         let (mut taken, _) = Incoming::begin_stage(&others, LOG, STAGE, shape).unwrap();
@@ -95,7 +96,7 @@ fn an_ordinary_database_becomes_a_copy_that_is_written_as_any_other() {
         drop((given, file));
         let mut hashes = Vec::new();
         for files in [&files, &others] {
-            // A crash before the record: it is done again.
+            // After a crash before the log record, the installation is repeated.
             for _ in 0..3 {
                 files.place(LOG, STAGE, (at(40), &[]), Generation(2)).unwrap();
             }
@@ -116,7 +117,7 @@ fn an_ordinary_database_becomes_a_copy_that_is_written_as_any_other() {
     }
 }
 
-/// What a file holds, read by SQLite itself.
+/// The rows in a file's content, read with plain SQLite.
 fn rows_in(content: &[u8]) -> String {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("read.sqlite");
@@ -125,7 +126,7 @@ fn rows_in(content: &[u8]) -> String {
 }
 
 #[test]
-fn a_backup_of_a_copy_is_taken_and_keeps_what_belongs_to_it() {
+fn backup_of_a_copy_is_restored_with_its_settings() {
     let (dir, files) = server();
     let mut engine = files.open(LOG, Generation(1)).unwrap();
     let off = ["PRAGMA foreign_keys = OFF", "CREATE TABLE t (k, v)", "INSERT INTO t VALUES (1, 2)"];
@@ -148,52 +149,55 @@ fn a_backup_of_a_copy_is_taken_and_keeps_what_belongs_to_it() {
     let after = restored.content_hash().unwrap();
     assert_eq!((after.at, after.hash), (at(90), before.hash));
     let notes = restored.notes();
-    assert_eq!(notes, Ok(vec![name]), "what another log remembered means nothing here");
+    assert_eq!(notes, Ok(vec![name]), "the other log's metadata records are dropped");
 }
 
 #[test]
-fn what_is_no_sound_database_is_refused_by_name() {
-    assert!(refusal(b"").contains("no SQLite database"));
-    assert!(refusal(&[7; 5000]).contains("no SQLite database"));
+fn invalid_database_file_is_rejected_with_the_reason() {
+    assert!(refusal(b"").contains("not a SQLite database"));
+    assert!(refusal(&[7; 5000]).contains("not a SQLite database"));
     let good = database(ROWS);
-    assert!(refusal(&good[..good.len() / 2]).contains("damaged"));
+    assert!(refusal(&good[..good.len() / 2]).contains("corrupt"));
     let mut torn = good.clone();
     let middle = torn.len() / 2 / 4096 * 4096;
     torn[middle..middle + 4096].fill(0xa5);
-    assert!(refusal(&torn).contains("damaged"));
+    assert!(refusal(&torn).contains("corrupt"));
     let mut later = good;
     (later[18], later[19]) = (3, 3);
     let said = refusal(&later);
-    assert!(said.contains("later version") && said.contains("format 3"), "{said}");
+    assert!(said.contains("newer version") && said.contains("format 3"), "{said}");
 }
 
 #[test]
-fn what_the_engine_would_not_make_is_refused_by_name() {
+fn unsupported_schema_is_rejected_with_the_reason() {
     let cases = [
         ("CREATE TABLE _Quorate_x (a)", "_Quorate_x"),
         ("CREATE TABLE h (rowid, oid, _rowid_)", "table h"),
         ("CREATE VIRTUAL TABLE old USING fts4(x)", "the module fts4"),
         ("PRAGMA encoding = 'UTF-16le'; CREATE TABLE t (a)", "UTF-16le"),
-        ("CREATE TABLE _quorate_meta (a)", "not the table that Quorate makes"),
+        ("CREATE TABLE _quorate_meta (a)", "is not a valid Quorate internal table"),
         ("CREATE VIEW _quorate_meta AS SELECT 1 AS id, 2 AS format", "_quorate_meta"),
-        ("CREATE TABLE _quorate_notes (a)", "_quorate_notes is not the table"),
+        ("CREATE TABLE _quorate_notes (a)", "_quorate_notes is not a valid Quorate internal table"),
         ("CREATE TABLE c (x REFERENCES _quorate_notes)", "refers to _quorate_notes"),
-        ("CREATE VIEW _quorate_notes AS SELECT 1 AS key", "_quorate_notes is not the table"),
+        (
+            "CREATE VIEW _quorate_notes AS SELECT 1 AS key",
+            "_quorate_notes is not a valid Quorate internal table",
+        ),
         (
             "CREATE TABLE _quorate_meta (id, format); INSERT INTO _quorate_meta VALUES (1, 3)",
-            "form 3; this version knows form 2",
+            "format 3, but this version supports format 2",
         ),
     ];
     let latin = "PRAGMA writable_schema = ON; INSERT INTO sqlite_schema VALUES('view', 'v', 'v', 0,
         CAST(CAST('CREATE VIEW v AS SELECT 1 AS \"caf' AS BLOB) || x'e9' || CAST('\"' AS BLOB) AS TEXT))";
-    for (sql, part) in cases.into_iter().chain([(latin, "view v: the statement")]) {
+    for (sql, part) in cases.into_iter().chain([(latin, "view v: its CREATE statement")]) {
         let said = refusal(&database(sql));
         assert!(said.contains(part), "{sql}: {said}");
     }
 }
 
 #[test]
-fn stages_go_by_their_name_or_by_their_term_and_survive_a_start() {
+fn stages_survive_startup_and_are_removed_by_id_or_term() {
     let (_keep, files) = server();
     let stages = [(2, 1), (3, 1), (3, 2), (10, 1)];
     let stages = stages.map(|(term, number)| StageId { term: Term(term), number });
@@ -204,7 +208,7 @@ fn stages_go_by_their_name_or_by_their_term_and_survive_a_start() {
     files.tidy(LOG, Some(Generation(1)), false, &("demo".into(), "main".into())).unwrap();
     let held = || stages.map(|stage| files.staged(LOG, stage).exists());
     assert_eq!(held(), [true; 4]);
-    assert!(Outgoing::of_upload(&files, LOG, 9).is_err(), "a start removes uploads");
+    assert!(Outgoing::of_upload(&files, LOG, 9).is_err(), "startup removes uploads");
     files.unstage(LOG, Unneeded::One(stages[1])).unwrap();
     assert_eq!(held(), [true, false, true, true]);
     files.unstage(LOG, Unneeded::Before(Term(4))).unwrap();
@@ -214,7 +218,7 @@ fn stages_go_by_their_name_or_by_their_term_and_survive_a_start() {
 }
 
 #[test]
-fn what_does_not_fit_is_refused_and_takes_no_room() {
+fn files_that_do_not_fit_are_rejected_and_leave_nothing() {
     let (dir, files) = server();
     let free = |bytes| crate::copies::room::FREE.set(bytes);
     let left = || {
@@ -225,12 +229,12 @@ fn what_does_not_fit_is_refused_and_takes_no_room() {
     let mut whole = hand(&files, &content);
     whole.check().unwrap();
     free(Some(0));
-    // A file that is being handed over, and whoever hands it over goes on for a while.
+    // An upload in progress is removed at once, although its handle is still open.
     let mut file = UploadFile::begin(&files, LOG, 10).unwrap();
     assert!(matches!(file.write(&content[..1000]), Err(Fault::Full(_))));
     assert_eq!(left(), ["1", "upload-9"]);
     drop(file);
-    // One that is to be staged beside the copy, and a snapshot for others.
+    // Staging a file and taking a snapshot fail too.
     assert!(matches!(files.stage_own(LOG, STAGE, 9), Err(Fault::Full(_))));
     let taken = Outgoing::take(&files, LOG, Generation(1), 3, || true);
     assert!(matches!(taken, Err(Fault::Full(_))), "{taken:?}");

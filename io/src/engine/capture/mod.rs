@@ -1,10 +1,10 @@
-//! Writes down what a batch changes, while it changes it.
+//! Change capture: records the row changes of a batch as effects while it runs.
 //!
-//! Every change of a row passes through [`Capture::row`], in order, whoever causes it: the
-//! statement, a trigger, a cascade, REPLACE, or a virtual table that keeps its content in ordinary
-//! tables. What is undone is cut off again: [`Capture::mark`] and [`Capture::back_to`] go with
-//! SQLite's savepoints. A change that comes while nothing is being captured is remembered, and
-//! refuses the commit: nothing may change that does not travel.
+//! Every row change passes through [`Capture::row`] in order, whether it comes from the statement,
+//! a trigger, a cascade, REPLACE or a virtual table's shadow tables. [`Capture::mark`] and
+//! [`Capture::back_to`] mirror SQLite's savepoints and discard changes that were rolled back. A
+//! change that arrives while capture is off makes the commit fail, because it would not be
+//! replicated.
 
 mod row;
 
@@ -22,21 +22,21 @@ use row::{
     encoded, old_value, put_delete, put_insert, put_update, replaces_stale_value, stored_checksum,
 };
 
-/// Which changes of rows are written down.
+/// Which row changes are recorded.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Listen {
-    /// None is expected: one that comes is a stray.
+    /// No change is expected. Any change is a stray and fails the commit.
     Closed,
-    /// All.
+    /// Every change is recorded.
     All,
-    /// None: the receiver's own execution of the statement makes them.
+    /// Changes are ignored, for example because followers reproduce them by running the statement.
     Nothing,
     /// These tables are being dropped: the one that the statement names, then its shadow tables.
     /// Changes to them are ignored, and a change to any other user table fails the statement.
     Dropping(Vec<String>),
 }
 
-/// A state to go back to.
+/// A savepoint in the captured effects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Mark {
     length: usize,
@@ -46,46 +46,46 @@ pub(super) struct Mark {
     needs_normalizing: bool,
 }
 
-/// Why what was captured is of no use.
+/// Why the captured effects are invalid.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Trouble {
-    /// SQLite had no memory for a value.
+    /// SQLite ran out of memory while reading a value.
     Memory,
-    /// The table cannot be carried, or its schema cannot be read.
+    /// The table cannot be replicated, or its schema cannot be read.
     Table(String),
 }
 
-/// A row of which only the old content is known. Full-text indexes write BLOBs in place.
+/// A row whose BLOB is being written in place, as full-text indexes do. Only its old content is
+/// known.
 struct Rewritten {
     table: Arc<Table>,
     rowid: i64,
-    /// Its old values, as effects carry them.
+    /// The old values, encoded as in effects.
     old: Vec<Vec<u8>>,
     check: u32,
 }
 
-/// The effects of a batch, as they come to be.
+/// The effects of the batch that is being executed.
 pub(super) struct Capture {
     pub(super) listen: Listen,
     bytes: Vec<u8>,
-    /// Bytes that were not kept, for there are too many already.
+    /// Bytes that were counted but discarded because the size limit was exceeded.
     skipped: usize,
     watch: Arc<Watch>,
     limit: usize,
-    /// Begin of the current transaction's part in `bytes`.
+    /// The offset in `bytes` at which the current transaction starts.
     begin: usize,
     tables: HashMap<Box<str>, Arc<Table>>,
-    /// The tables that have a number since the last script, in order.
+    /// The tables declared since the last script, in order of their numbers.
     named: Vec<Box<str>>,
-    /// How many scripts there were: numbers of an older generation mean nothing.
+    /// The number of scripts so far. Each script invalidates earlier table numbers.
     generation: usize,
     trouble: Option<Trouble>,
     stray: Option<String>,
-    /// A row in which a BLOB is being written in place.
     rewritten: Option<Rewritten>,
     inserted: bool,
-    /// Tables in whose `…_data` the current transaction wrote: there full-text indexes keep what they
-    /// have gathered.
+    /// The tables whose `…_data` shadow table the current transaction wrote. Full-text indexes
+    /// store their segments there.
     indexes: Vec<String>,
     scratch: Vec<u8>,
     /// See [`effects::Segment::StoredChecksums`].
@@ -119,7 +119,7 @@ impl Capture {
         }
     }
 
-    /// Begins a batch whose effects take at most `limit` bytes.
+    /// Starts a batch whose effects may take at most `limit` bytes.
     pub(super) fn start(&mut self, limit: usize) {
         self.bytes.clear();
         self.bytes.push(effects::VERSION);
@@ -137,12 +137,12 @@ impl Capture {
         self.listen = Listen::Closed;
     }
 
-    /// Whether anything was written down in this batch.
+    /// Whether nothing was captured in this batch.
     pub(super) fn is_empty(&self) -> bool {
         self.bytes.len() <= 1 && self.skipped == 0
     }
 
-    /// What was written down. The next batch starts with a new buffer.
+    /// Takes the captured effects. The next batch starts with a new buffer.
     pub(super) fn take(&mut self) -> Vec<u8> {
         self.named.clear();
         let capacity = self.bytes.len().min(64 * 1024);
@@ -159,7 +159,7 @@ impl Capture {
         self.needs_normalizing
     }
 
-    /// Begins a transaction; the way back to before it.
+    /// Starts a transaction and returns the savepoint that precedes it.
     pub(super) fn mark(&mut self) -> Mark {
         self.begin = self.bytes.len();
         self.checksums_begin = self.stored_checksums.len();
@@ -167,7 +167,7 @@ impl Capture {
         self.here()
     }
 
-    /// The way back to what is captured now.
+    /// A savepoint at the current end of the effects.
     pub(super) fn here(&self) -> Mark {
         Mark {
             length: self.bytes.len(),
@@ -178,7 +178,7 @@ impl Capture {
         }
     }
 
-    /// Forgets what came after `mark`.
+    /// Discards everything captured after `mark`.
     pub(super) fn back_to(&mut self, mark: Mark) {
         self.bytes.truncate(mark.length);
         self.stored_checksums.truncate(mark.stored_checksums);
@@ -189,15 +189,15 @@ impl Capture {
         if self.generation == mark.generation {
             self.named.truncate(mark.named);
         } else {
-            // A script came in between and took the numbers with it. Tables are named anew: the
-            // numbers go on from those that stand in the bytes, so those must be known.
+            // A discarded script had reset the table numbers. Later declarations continue the
+            // numbering in the remaining bytes, so recover it from them.
             self.named.clear();
             self.generation = mark.generation;
             self.recount();
         }
     }
 
-    /// Reads from the bytes that are left which tables have a number.
+    /// Rebuilds the list of declared tables from the captured bytes.
     fn recount(&mut self) {
         let Ok(mut decoder) = effects::Decoder::new(&self.bytes) else { return };
         let mut named = Vec::new();
@@ -211,19 +211,19 @@ impl Capture {
         self.named = named;
     }
 
-    /// Bytes of the current transaction, those included that were not kept.
+    /// The size of the current transaction's effects, including discarded bytes.
     pub(super) fn own_bytes(&self) -> usize {
         let checksums = self.stored_checksums.len() - self.checksums_begin;
         self.bytes.len() - self.begin + self.skipped + effects::stored_checksums_size(checksums)
     }
 
-    /// Whether the batch has become too large for its limit.
+    /// Whether the batch exceeds its size limit.
     pub(super) fn is_over(&self) -> bool {
         let checksums = effects::stored_checksums_size(self.stored_checksums.len());
         self.skipped > 0 || self.bytes.len() + checksums > self.limit
     }
 
-    /// The tables in whose `…_data` the current transaction wrote, if it is too large by itself.
+    /// If the current transaction alone exceeds the limit, the tables whose `…_data` it wrote.
     pub(super) fn overfull(&self) -> Vec<String> {
         if self.own_bytes() > self.limit { self.indexes.clone() } else { Vec::new() }
     }
@@ -232,22 +232,22 @@ impl Capture {
         self.trouble.as_ref()
     }
 
-    /// The table of a change that came while nothing was captured, if there was one.
+    /// The table of a change that arrived while capture was off, if any.
     pub(super) fn stray(&self) -> Option<&str> {
         self.stray.as_deref()
     }
 
-    /// Whether a statement itself inserted a row since this was last asked.
+    /// Whether a statement directly inserted a row since the last call.
     pub(super) fn take_inserted(&mut self) -> bool {
         std::mem::take(&mut self.inserted)
     }
 
-    /// The schema is, or may be, another one: what is known of tables counts no more.
+    /// Drops cached table information because the schema may have changed.
     pub(super) fn forget_tables(&mut self) {
         self.tables.clear();
     }
 
-    /// Writes down SQL that the receiver is to run.
+    /// Records SQL for followers to run.
     pub(super) fn script(&mut self, sql: &str) {
         self.add(|out| effects::put_script(out, sql));
         self.named.clear();
@@ -255,7 +255,7 @@ impl Capture {
         self.forget_tables();
     }
 
-    /// Writes down anything else than a change of a row.
+    /// Records a segment other than a row change from the hook.
     pub(super) fn add(&mut self, put: impl FnOnce(&mut Vec<u8>)) {
         if self.is_over() {
             let before = self.scratch.len();
@@ -267,7 +267,7 @@ impl Capture {
         }
     }
 
-    /// Writes down a row that is there and that no change has told of.
+    /// Records an insert for an existing row that the preupdate hook did not report.
     pub(super) fn existing_row(
         &mut self,
         table: &Arc<Table>,
@@ -281,7 +281,7 @@ impl Capture {
         });
     }
 
-    /// A row is about to change.
+    /// The preupdate hook: records a row that is about to change.
     pub(super) fn row(&mut self, row: &RowChange<'_>) {
         if row.change == Change::Insert && row.is_direct() {
             self.inserted = true;
@@ -337,8 +337,7 @@ impl Capture {
         self.write(row, &table).map_err(|NoValue| Trouble::Memory)
     }
 
-    /// Writes down what a BLOB that was written in place has become; to be called after every
-    /// statement.
+    /// Records the new content of a BLOB that was written in place. Call after every statement.
     pub(super) fn settle(&mut self, conn: &Connection) {
         if let Err(trouble) = self.settle_rewritten(conn) {
             self.trouble.get_or_insert(trouble);
@@ -356,7 +355,10 @@ impl Capture {
             .optional()
             .map_err(|error| unreadable(&table.name, &error))?;
         let new = new.ok_or_else(|| {
-            Trouble::Table(format!("row {rowid} of table {} is gone unseen", table.name))
+            Trouble::Table(format!(
+                "row {rowid} of table {} was deleted without being captured",
+                table.name
+            ))
         })?;
         let changed: Vec<usize> =
             (0..old.len()).filter(|place| old[*place] != new[*place]).collect();
@@ -419,7 +421,7 @@ impl Capture {
             }
         } else {
             if result.is_err() || out.len() == start {
-                // Nothing changes: then nothing is named either.
+                // No change was recorded, so drop the table declaration too.
                 out.truncate(before);
                 self.named.truncate(named);
             }
@@ -428,7 +430,7 @@ impl Capture {
         result
     }
 
-    /// The number of `table` in the effects; names it first if it has none.
+    /// The number of `table` in the effects. Declares the table first if necessary.
     fn number(&mut self, table: &Arc<Table>) -> usize {
         if let Some(number) = self.named.iter().rposition(|named| **named == *table.name) {
             return number;
@@ -439,7 +441,7 @@ impl Capture {
     }
 }
 
-/// Tables whose content travels another way, or not at all.
+/// Whether a table is replicated by other means, or not at all.
 fn is_apart(table: &str) -> bool {
     table == "sqlite_sequence" || super::open::is_ours(table)
 }
@@ -460,5 +462,7 @@ fn unreadable(table: &str, error: &rusqlite::Error) -> Trouble {
     if code & 0xff == rusqlite::ffi::SQLITE_NOMEM {
         return Trouble::Memory;
     }
-    Trouble::Table(format!("table {table} is changed, but cannot be read: {message}"))
+    Trouble::Table(format!(
+        "cannot capture a change to table {table} because it cannot be read: {message}"
+    ))
 }

@@ -1,4 +1,4 @@
-//! One change of a row, as effects carry it.
+//! Encodes a single row change as an effects segment.
 
 use rusqlite::types::ValueRef;
 
@@ -97,11 +97,11 @@ pub(super) fn replaces_stale_value(row: &RowChange<'_>, table: &Table) -> Result
     Ok(false)
 }
 
-/// The value that a row had. Of a row that is older than the column SQLite tells the default as it is written
-/// in the schema, a whole number also where everybody else reads a REAL.
+/// A column's value before the change. For a row that predates the column, SQLite reports the
+/// default as written in the schema, so an integer default must be converted for a REAL column.
 pub(super) fn old_value<'a>(row: &RowChange<'a>, column: &Column) -> Result<ValueRef<'a>, NoValue> {
     Ok(match row.old_value(column.number)? {
-        #[expect(clippy::cast_precision_loss, reason = "as SQLite does it")]
+        #[expect(clippy::cast_precision_loss, reason = "matches SQLite's conversion")]
         ValueRef::Integer(number) if column.is_real => ValueRef::Real(number as f64),
         value => value,
     })
@@ -121,7 +121,7 @@ pub(super) fn encoded(value: ValueRef<'_>) -> Vec<u8> {
     bytes
 }
 
-/// Whether two values are the same to the bit.
+/// Whether two values are bitwise identical.
 fn same(a: ValueRef<'_>, b: ValueRef<'_>) -> bool {
     match (a, b) {
         (ValueRef::Real(a), ValueRef::Real(b)) => a.to_bits() == b.to_bits(),

@@ -1,4 +1,4 @@
-//! Reading effects: every length and number is checked before it is used.
+//! Decodes effects. Every length and index is validated before use.
 
 use rusqlite::types::ValueRef;
 
@@ -7,18 +7,18 @@ use super::{
     STORED_CHECKSUMS, Segment, Statistics, TABLE, UPDATE, VERSION,
 };
 
-/// Why effects cannot be read.
+/// Why effects cannot be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in super::super) struct Unreadable(pub(in super::super) &'static str);
 
-/// What is known of a table number.
+/// The column counts of a declared table.
 #[derive(Clone, Copy)]
 struct Shape {
     columns: usize,
     key_columns: usize,
 }
 
-/// Reads segments one after the other.
+/// A streaming decoder for segments.
 pub(in super::super) struct Decoder<'a> {
     rest: &'a [u8],
     tables: Vec<Shape>,
@@ -26,21 +26,22 @@ pub(in super::super) struct Decoder<'a> {
 
 impl<'a> Decoder<'a> {
     /// # Errors
-    /// The version is another one, or there are no bytes.
+    /// The input is empty or has an unsupported version.
     pub(in super::super) fn new(effects: &'a [u8]) -> Result<Self, Unreadable> {
         match effects.split_first() {
             Some((&VERSION, rest)) => Ok(Self { rest, tables: Vec::new() }),
             Some((version, _)) if *version > VERSION => Err(Unreadable(
-                "they were made by a later version of Quorate; start this node with that version",
+                "the effects were written by a newer version of Quorate; upgrade this node to \
+                 that version",
             )),
-            _ => Err(Unreadable("they have no known version")),
+            _ => Err(Unreadable("the effects have no valid version byte")),
         }
     }
 
-    /// The next segment; none at the end.
+    /// The next segment, or `None` at the end.
     ///
     /// # Errors
-    /// The bytes are not effects.
+    /// The input is malformed.
     pub(in super::super) fn next(&mut self) -> Result<Option<Segment<'a>>, Unreadable> {
         let Some((&tag, rest)) = self.rest.split_first() else { return Ok(None) };
         self.rest = rest;
@@ -73,9 +74,10 @@ impl<'a> Decoder<'a> {
         let name = self.text()?;
         let columns = self.size()?;
         let key_columns = self.size()?;
-        // A key may name a column twice, with two collations: it can have more columns than the table.
+        // A key may list a column twice with different collations, so it can be wider than the
+        // table.
         if columns > COLUMNS_MAX || key_columns > COLUMNS_MAX {
-            return Err(Unreadable("a table has more columns than tables can have"));
+            return Err(Unreadable("a table exceeds the maximum number of columns"));
         }
         self.tables.push(Shape { columns, key_columns });
         Ok(Segment::Table { name, columns, key_columns })
@@ -88,13 +90,13 @@ impl<'a> Decoder<'a> {
         let rowid = if self.flag()? { Some(self.signed()?) } else { None };
         let changed = self.size()?;
         if changed > shape.columns {
-            return Err(Unreadable("more columns change than the table has"));
+            return Err(Unreadable("an update changes more columns than the table has"));
         }
         let mut values = Vec::with_capacity(changed);
         for _ in 0..changed {
             let column = self.size()?;
             if column >= shape.columns {
-                return Err(Unreadable("a column changes that the table does not have"));
+                return Err(Unreadable("an update changes a column that does not exist"));
             }
             values.push((column, self.value()?));
         }
@@ -121,7 +123,7 @@ impl<'a> Decoder<'a> {
             let table = self.text()?;
             let (rows, columns) = (self.size()?, self.size()?);
             if columns > COLUMNS_MAX {
-                return Err(Unreadable("a table has more columns than tables can have"));
+                return Err(Unreadable("a table exceeds the maximum number of columns"));
             }
             let mut read = Vec::new();
             for _ in 0..rows {
@@ -136,7 +138,7 @@ impl<'a> Decoder<'a> {
         let table = self.size()?;
         match self.tables.get(table) {
             Some(shape) => Ok((table, *shape)),
-            None => Err(Unreadable("a row belongs to a table that was not named")),
+            None => Err(Unreadable("a row refers to an undeclared table")),
         }
     }
 
@@ -191,7 +193,7 @@ impl<'a> Decoder<'a> {
         match self.byte()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(Unreadable("a flag is neither set nor clear")),
+            _ => Err(Unreadable("a flag is neither 0 nor 1")),
         }
     }
 
@@ -234,4 +236,4 @@ fn stored_checksums(script: &str) -> Option<Vec<u32>> {
     chunks.map(|digits| u32::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()).collect()
 }
 
-const ENDS: Unreadable = Unreadable("they end in the middle of a segment");
+const ENDS: Unreadable = Unreadable("the effects end in the middle of a segment");

@@ -1,13 +1,13 @@
-//! The form of effects: what one batch changed, as bytes that another copy can apply.
+//! The binary format of effects: the changes of one batch, which other copies apply.
 //!
-//! A version byte, then segments in the order in which things happened. Rows are named by their
-//! rowid, or by their key in a table without rowids, and carry their values; so the receiver does the same
-//! to the same rows in the same order, whatever made the executor do it. Old rows are not carried,
-//! only a checksum of them, by which a copy that differs is found out.
+//! Effects are a version byte followed by segments in execution order. A row is identified by its
+//! rowid, or by its primary key in a WITHOUT ROWID table, and carries its new values. Followers
+//! thus make the same changes in the same order, regardless of what caused them. Old values are
+//! represented only by a checksum, which detects a diverged copy.
 //!
-//! Table numbers begin anew after every [`Segment::Script`], for it may change what they mean.
-//! Numbers are LEB128, signed ones zigzag, lengths in bytes. Nothing is allocated by a length from
-//! the bytes without that many bytes being there.
+//! Table numbers restart after every [`Segment::Script`], because a script may change the schema.
+//! Integers are LEB128 (zigzag if signed) and lengths are in bytes. The decoder never allocates for
+//! a length that exceeds the remaining input.
 
 mod decode;
 
@@ -15,9 +15,9 @@ use rusqlite::types::ValueRef;
 
 pub(super) use decode::{Decoder, Unreadable};
 
-/// The version that is written, and the only one that is read.
+/// The only format version that is written or read.
 pub(super) const VERSION: u8 = 1;
-/// More columns than a table can have (SQLite's limit is 2,000, at most 32,767).
+/// SQLite's hard upper bound on the columns of a table. The default limit is 2,000.
 const COLUMNS_MAX: usize = 32_767;
 
 const TABLE: u8 = 1;
@@ -34,25 +34,25 @@ const STORED_CHECKSUMS: &str = "--stored:";
 /// Hexadecimal digits per checksum in that script.
 const CHECKSUM_DIGITS: usize = 8;
 
-/// Which row: what names it in its table.
+/// Identifies a row within its table.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) enum Key<'a> {
     /// Its rowid.
     Rowid(i64),
-    /// The values of its primary key, in a table without rowids.
+    /// Its primary key values, in a WITHOUT ROWID table.
     Columns(Vec<ValueRef<'a>>),
 }
 
-/// One step of what was done.
+/// One recorded operation.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) enum Segment<'a> {
-    /// The next table number stands for this table.
+    /// Declares a table and assigns it the next table number.
     Table { name: &'a str, columns: usize, key_columns: usize },
-    /// A row of a table comes to be. Without rowid its key is among the values.
+    /// Inserts a row. If it has no rowid, its key is among the values.
     Insert { table: usize, rowid: Option<i64>, values: Vec<ValueRef<'a>> },
-    /// A row goes.
+    /// Deletes a row. `check` is the checksum of its old values.
     Delete { table: usize, key: Key<'a>, check: u32 },
-    /// A row gets other values in some columns, or another rowid.
+    /// Changes some columns of a row, or its rowid.
     Update {
         table: usize,
         key: Key<'a>,
@@ -60,13 +60,13 @@ pub(super) enum Segment<'a> {
         rowid: Option<i64>,
         values: Vec<(usize, ValueRef<'a>)>,
     },
-    /// SQL that changes the schema, or a number in the header of the file.
+    /// SQL that changes the schema or a field in the file header.
     Script(&'a str),
-    /// What `sqlite_sequence` holds afterwards: in all, or for the given names.
+    /// The new content of `sqlite_sequence`, either in full or for the given names.
     Sequences { all: bool, names: Vec<(ValueRef<'a>, Vec<SequenceRow<'a>>)> },
-    /// Foreign keys are enforced from here on, or no longer.
+    /// Turns foreign key enforcement on or off.
     ForeignKeys(bool),
-    /// All rows of the tables that ANALYZE fills: table, columns, rows.
+    /// The full content of the statistics tables after ANALYZE.
     Statistics(Vec<Statistics<'a>>),
     /// One checksum of the old STORED generated values for each update and delete in a table that
     /// has such columns, in order. Optional, and always the first segment. It is encoded as a
@@ -74,10 +74,10 @@ pub(super) enum Segment<'a> {
     StoredChecksums(Vec<u32>),
 }
 
-/// A row of `sqlite_sequence` less its name: rowid and value.
+/// The rowid and value of a `sqlite_sequence` row.
 pub(super) type SequenceRow<'a> = (i64, ValueRef<'a>);
 
-/// One table that ANALYZE fills, with its rows.
+/// A statistics table and its rows.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Statistics<'a> {
     pub(super) table: &'a str,
@@ -102,7 +102,7 @@ fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// A value: its type, then its content.
+/// Encodes a value as its type tag followed by its content.
 pub(super) fn put_value(out: &mut Vec<u8>, value: ValueRef<'_>) {
     match value {
         ValueRef::Null => out.push(0),
@@ -125,8 +125,8 @@ pub(super) fn put_value(out: &mut Vec<u8>, value: ValueRef<'_>) {
     }
 }
 
-/// A value as part of a checksum. SQLite may keep a REAL with an integral value as an integer, and shows it
-/// as either depending on where one looks; here it is always the integer.
+/// Encodes a value for a checksum. SQLite may store an integral REAL as an integer and reports
+/// either type depending on the API, so this always uses the integer.
 pub(super) fn put_check_value(out: &mut Vec<u8>, value: ValueRef<'_>) {
     const EXACT: f64 = 9_007_199_254_740_992.0;
     match value {
@@ -145,7 +145,7 @@ pub(super) fn put_table(out: &mut Vec<u8>, name: &str, columns: usize, key_colum
     put_number(out, key_columns as u64);
 }
 
-/// Begins an insert; its values follow.
+/// Starts an insert. The caller appends the values.
 pub(super) fn put_insert(out: &mut Vec<u8>, table: usize, rowid: Option<i64>) {
     out.push(INSERT);
     put_number(out, table as u64);
@@ -161,7 +161,7 @@ pub(super) fn put_delete(out: &mut Vec<u8>, table: usize, key: &Key<'_>, check: 
     out.extend_from_slice(&check.to_le_bytes());
 }
 
-/// Begins an update; as many pairs of a column's number and its value follow as `changed` says.
+/// Starts an update. The caller appends `changed` pairs of column number and value.
 pub(super) fn put_update(
     out: &mut Vec<u8>,
     table: usize,
@@ -237,7 +237,7 @@ pub(super) fn put_sequences(
     }
 }
 
-/// Begins the tables of statistics; each is put by [`put_statistics_table`].
+/// Starts a statistics segment. Add each table with [`put_statistics_table`].
 pub(super) fn put_statistics(out: &mut Vec<u8>, tables: usize) {
     out.push(STATISTICS);
     put_number(out, tables as u64);

@@ -1,17 +1,17 @@
-//! The files of a connection as they lie on the disk.
+//! Raw access to a connection's database file and WAL state.
 //!
-//! Through SQLite's own descriptor: if a process closes any descriptor of a file, the system takes
-//! away all locks that it has on the file, those of SQLite's connections too.
+//! All access goes through SQLite's own file descriptor. Closing any other descriptor for the file
+//! would release all of the process's POSIX locks on it, including SQLite's.
 
 use std::ffi::{c_int, c_void};
 
 use rusqlite::{Connection, ffi};
 
-/// How many frames SQLite takes from the WAL of a connection, 0 if it knows of none, and how many of them it
-/// takes to be in the database; its code if it cannot tell. Unlike the PRAGMA this reads no page of the database.
+/// The number of frames in the connection's WAL (0 if it has none) and how many of them are
+/// checkpointed, or SQLite's error code. Unlike the PRAGMA, this reads no database page.
 pub(crate) fn wal_frames(conn: &Connection) -> Result<(u32, u32), c_int> {
     let (mut frames, mut moved): (c_int, c_int) = (0, 0);
-    // SAFETY: the handle is open for as long as `conn` is borrowed; two numbers are written.
+    // SAFETY: the handle is open while `conn` is borrowed, and both out-pointers are valid.
     let rc = unsafe {
         ffi::sqlite3_wal_checkpoint_v2(
             conn.handle(),
@@ -25,40 +25,40 @@ pub(crate) fn wal_frames(conn: &Connection) -> Result<(u32, u32), c_int> {
     if rc == ffi::SQLITE_OK { Ok((number(frames), number(moved))) } else { Err(rc) }
 }
 
-/// Makes durable what is in the database file; SQLite's code if it cannot.
+/// Syncs the database file, or returns SQLite's error code.
 pub(crate) fn sync(conn: &Connection) -> Result<(), c_int> {
     let file = of(conn)?;
-    // SAFETY: see `of`.
+    // SAFETY: `file` is valid while `conn` is borrowed; see `of`.
     let sync = unsafe { (*file).pMethods.as_ref() }.and_then(|methods| methods.xSync);
     let sync = sync.ok_or(ffi::SQLITE_CANTOPEN)?;
-    // SAFETY: the method of that file. The connection is not used by another thread meanwhile: it is not `Sync`.
+    // SAFETY: this is the file's own method, and no other thread uses `conn`, which is not `Sync`.
     match unsafe { sync(file, ffi::SQLITE_SYNC_NORMAL) } {
         ffi::SQLITE_OK => Ok(()),
         code => Err(code),
     }
 }
 
-/// Fills `into` with the bytes of the file from `at` on; SQLite's code if it cannot.
+/// Fills `into` from the database file at offset `at`, or returns SQLite's error code.
 pub(crate) fn read(conn: &Connection, at: u64, into: &mut [u8]) -> Result<(), c_int> {
     let offset = i64::try_from(at).map_err(|_| ffi::SQLITE_TOOBIG)?;
     let bytes = c_int::try_from(into.len()).map_err(|_| ffi::SQLITE_TOOBIG)?;
     let file = of(conn)?;
-    // SAFETY: see `of`.
+    // SAFETY: `file` is valid while `conn` is borrowed; see `of`.
     let read = unsafe { (*file).pMethods.as_ref() }.and_then(|methods| methods.xRead);
     let read = read.ok_or(ffi::SQLITE_CANTOPEN)?;
-    // SAFETY: the method of that file, which writes at most `bytes` bytes to where `into` lies. The
-    // connection is not used by another thread meanwhile: it is not `Sync`.
+    // SAFETY: this is the file's own method, and it writes at most `bytes` bytes, the length of
+    // `into`. No other thread uses `conn`, which is not `Sync`.
     match unsafe { read(file, into.as_mut_ptr().cast::<c_void>(), bytes, offset) } {
         ffi::SQLITE_OK => Ok(()),
         code => Err(code),
     }
 }
 
-/// The database file of a connection: its own, which stays open with it. An open one has methods, and one that is not
-/// open has none.
+/// The connection's main database file, which lives as long as the connection. Its `pMethods` is
+/// null unless the file is open.
 fn of(conn: &Connection) -> Result<*mut ffi::sqlite3_file, c_int> {
     let mut file: *mut ffi::sqlite3_file = std::ptr::null_mut();
-    // SAFETY: the handle is open for as long as `conn` is borrowed; the option writes one pointer.
+    // SAFETY: the handle is open while `conn` is borrowed, and this opcode writes one pointer.
     let rc = unsafe {
         ffi::sqlite3_file_control(
             conn.handle(),

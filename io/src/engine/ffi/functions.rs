@@ -1,4 +1,4 @@
-//! Functions of SQL in place of SQLite's own: see [`crate::engine::functions`], which computes them.
+//! Registers the replacement string functions from [`crate::engine::functions`] with SQLite.
 
 use std::ffi::{CStr, c_int};
 use std::ptr;
@@ -10,8 +10,7 @@ use crate::engine::functions::{self, Ends};
 type Function =
     unsafe extern "C" fn(*mut ffi::sqlite3_context, c_int, *mut *mut ffi::sqlite3_value);
 
-/// Their names, how many values they take, and what is called. SQLite's own of the same name that take
-/// another number of values stay.
+/// Name, argument count and implementation. SQLite's overloads with other counts stay in place.
 const FUNCTIONS: [(&CStr, c_int, Function); 6] = [
     (c"instr", 2, instr),
     (c"replace", 3, replace),
@@ -21,14 +20,14 @@ const FUNCTIONS: [(&CStr, c_int, Function); 6] = [
     (c"unhex", 2, unhex),
 ];
 
-/// As SQLite's own, they may stand wherever a schema has functions.
+/// Like the built-in functions, these may be used anywhere in a schema.
 const FLAGS: c_int = ffi::SQLITE_UTF8 | ffi::SQLITE_DETERMINISTIC | ffi::SQLITE_INNOCUOUS;
 
-/// The encoding of what they answer.
-#[expect(clippy::cast_possible_truncation, reason = "it is 1")]
+/// The text encoding of results.
+#[expect(clippy::cast_possible_truncation, reason = "the value is 1")]
 const UTF8: u8 = ffi::SQLITE_UTF8 as u8;
 
-/// Has statements on `conn` call these.
+/// Registers the functions on `conn`.
 pub(crate) fn install(conn: &Connection) -> rusqlite::Result<()> {
     FUNCTIONS
         .into_iter()
@@ -42,8 +41,8 @@ fn create(
     flags: c_int,
     function: Function,
 ) -> rusqlite::Result<()> {
-    // SAFETY: the handle is open for as long as `conn` is borrowed; the name ends with a NUL, and the functions
-    // live as long as the process and need nothing else.
+    // SAFETY: the handle is open while `conn` is borrowed, the name is NUL-terminated, and the
+    // callback is a static function without user data.
     let rc = unsafe {
         ffi::sqlite3_create_function_v2(
             conn.handle(),
@@ -63,91 +62,94 @@ fn create(
     }
 }
 
-/// The values of one call. SQLite lends them, and the context, for as long as the call lasts.
+/// The context and arguments of one function call. Both are valid until the call returns.
 struct Call {
     context: *mut ffi::sqlite3_context,
     values: *mut *mut ffi::sqlite3_value,
 }
 
-/// A copy of a value, which may be read as another type than the value itself.
+/// A duplicate of a value, which can be converted to another type without affecting the original.
 struct Copied(*mut ffi::sqlite3_value);
 
 impl Drop for Copied {
     fn drop(&mut self) {
-        // SAFETY: it came from `sqlite3_value_dup`, and may be null.
+        // SAFETY: the pointer came from `sqlite3_value_dup`. Null is allowed.
         unsafe { ffi::sqlite3_value_free(self.0) }
     }
 }
 
 impl Call {
-    /// The value `at`, which must be less than the number with which the function is registered.
+    /// The argument at index `at`, which must be less than the registered argument count.
     fn value(&self, at: usize) -> *mut ffi::sqlite3_value {
-        // SAFETY: SQLite gives as many values as the function takes.
+        // SAFETY: SQLite passes as many arguments as the function was registered with.
         unsafe { *self.values.add(at) }
     }
 
     fn type_of(&self, at: usize) -> c_int {
-        // SAFETY: the value is lent for the call.
+        // SAFETY: the value is valid during the call.
         unsafe { ffi::sqlite3_value_type(self.value(at)) }
     }
 
     fn copy(&self, at: usize) -> Copied {
-        // SAFETY: the value is lent for the call.
+        // SAFETY: the value is valid during the call.
         Copied(unsafe { ffi::sqlite3_value_dup(self.value(at)) })
     }
 
     fn text(&self, at: usize) -> Option<&[u8]> {
-        // SAFETY: the value is lent for the call, and nothing reads it as another type after this.
+        // SAFETY: the value is valid during the call, and is not converted to another type
+        // afterwards.
         unsafe { text(self.value(at)) }
     }
 
     fn blob(&self, at: usize) -> &[u8] {
-        // SAFETY: as above.
+        // SAFETY: the value is valid during the call, and is not converted to another type
+        // afterwards.
         let (bytes, length) = unsafe {
             let bytes = ffi::sqlite3_value_blob(self.value(at)).cast::<u8>();
             (bytes, ffi::sqlite3_value_bytes(self.value(at)))
         };
-        // SAFETY: SQLite says how many bytes are there.
+        // SAFETY: SQLite reported `length` as the size of this BLOB.
         unsafe { slice(bytes, length) }
     }
 
-    /// The answer is a number. That of a place in a value always fits.
+    /// Returns an integer result. A position within a value always fits in an `i64`.
     fn number(&self, number: usize) {
-        // SAFETY: the context is that of this call.
+        // SAFETY: the context is valid during the call.
         unsafe { ffi::sqlite3_result_int64(self.context, i64::try_from(number).unwrap_or(0)) }
     }
 
     fn out_of_memory(&self) {
-        // SAFETY: as above.
+        // SAFETY: the context is valid during the call.
         unsafe { ffi::sqlite3_result_error_nomem(self.context) }
     }
 
-    /// Memory of SQLite's for an answer, which counts as what the transaction uses. `None`: there is none,
-    /// or the answer would be too long, and that has been told.
+    /// Allocates a result buffer through SQLite, so that it counts towards the memory limit. Sets
+    /// the call's error and returns `None` if that fails or the result would be too long.
     fn room(&self, bytes: usize) -> Option<Room> {
-        // SAFETY: as above; -1 only asks.
+        // SAFETY: the context is valid during the call. Passing -1 only reads the limit.
         let longest = unsafe {
             let conn = ffi::sqlite3_context_db_handle(self.context);
             ffi::sqlite3_limit(conn, ffi::SQLITE_LIMIT_LENGTH, -1)
         };
         if usize::try_from(longest).is_ok_and(|longest| bytes > longest) {
-            // SAFETY: as above.
+            // SAFETY: the context is valid during the call.
             unsafe { ffi::sqlite3_result_error_toobig(self.context) };
             return None;
         }
-        // SAFETY: it may be called at any time. One more, for nothing is given for none.
+        // SAFETY: this function has no preconditions. The extra byte avoids a null result for size
+        // 0.
         let start = unsafe { ffi::sqlite3_malloc64(bytes as u64 + 1) }.cast::<u8>();
         if start.is_null() {
             self.out_of_memory();
             return None;
         }
-        // SAFETY: so many bytes are there.
+        // SAFETY: `bytes + 1` bytes were just allocated.
         unsafe { ptr::write_bytes(start, 0, bytes + 1) };
         Some(Room { start, bytes })
     }
 }
 
-/// Memory of SQLite's, filled with zeros at first.
+/// A zero-initialized buffer from SQLite's allocator.
 struct Room {
     start: *mut u8,
     bytes: usize,
@@ -155,11 +157,11 @@ struct Room {
 
 impl Room {
     fn bytes(&mut self) -> &mut [u8] {
-        // SAFETY: so many bytes are there, are initialised, and are this one's alone.
+        // SAFETY: the buffer has this many initialized bytes, and `self` owns it exclusively.
         unsafe { std::slice::from_raw_parts_mut(self.start, self.bytes) }
     }
 
-    /// Gives it to SQLite.
+    /// Releases ownership, for passing the buffer to SQLite.
     fn leave(self) -> *mut u8 {
         let start = self.start;
         std::mem::forget(self);
@@ -169,17 +171,18 @@ impl Room {
 
 impl Drop for Room {
     fn drop(&mut self) {
-        // SAFETY: it came from SQLite's allocator, and nobody else has it.
+        // SAFETY: the buffer came from SQLite's allocator, and `self` owns it exclusively.
         unsafe { ffi::sqlite3_free(self.start.cast()) }
     }
 }
 
-/// A value as text; `None` for NULL, or without memory.
+/// A value as text. Returns `None` for NULL or if memory runs out.
 ///
 /// # Safety
-/// The value must be there for as long as the text is used, and not be read as another type.
+/// The value must outlive the returned slice and must not be converted to another type meanwhile.
 unsafe fn text<'v>(value: *mut ffi::sqlite3_value) -> Option<&'v [u8]> {
-    // SAFETY: the value is there. The length is that of the text once it is one.
+    // SAFETY: the caller guarantees that the value is valid. The length is read after the
+    // conversion to text, as SQLite requires.
     unsafe {
         let bytes = ffi::sqlite3_value_text(value);
         (!bytes.is_null()).then(|| slice(bytes, ffi::sqlite3_value_bytes(value)))
@@ -187,10 +190,10 @@ unsafe fn text<'v>(value: *mut ffi::sqlite3_value) -> Option<&'v [u8]> {
 }
 
 /// # Safety
-/// So many bytes must be there for as long as they are used, unless there are none.
+/// If `length` is positive and `bytes` is not null, that many bytes must be valid for `'v`.
 unsafe fn slice<'v>(bytes: *const u8, length: c_int) -> &'v [u8] {
     match usize::try_from(length) {
-        // SAFETY: by the contract of this function.
+        // SAFETY: guaranteed by the caller.
         Ok(length) if length > 0 && !bytes.is_null() => unsafe {
             std::slice::from_raw_parts(bytes, length)
         },
@@ -214,13 +217,13 @@ unsafe extern "C" fn instr(
             (Some(text), Some(needle)) => call.number(functions::position_in_text(text, needle)),
             _ => call.out_of_memory(),
         },
-        // The BLOB is taken for text, and must not become one for whoever reads it next.
+        // The BLOB is compared as text. Convert duplicates, so that later readers still see a BLOB.
         [_, _] => {
             let (whole, part) = (call.copy(0), call.copy(1));
-            // SAFETY: the copies are there until the end of the block.
+            // SAFETY: the duplicates live until the end of this block.
             match unsafe { (text(whole.0), text(part.0)) } {
-                // One byte is no character where text is UTF-16. SQLite looks for it to the first NUL, or to
-                // the one behind the text.
+                // In UTF-16 a one-byte BLOB converts to empty text. SQLite then matches the first
+                // NUL, which may be the text's terminator.
                 (Some(text), Some([])) if !call.blob(1).is_empty() => {
                     call.number(functions::position_in_text(&[text, &[0]].concat(), &[0]));
                 }
@@ -240,7 +243,7 @@ unsafe extern "C" fn replace(
 ) {
     let call = Call { context, values };
     let (Some(text), Some(pattern)) = (call.text(0), call.text(1)) else { return };
-    // As SQLite has it, one that begins with a NUL is empty, and then nobody asks for the third.
+    // Like SQLite, treat a pattern that starts with NUL as empty and ignore the third argument.
     if pattern.first().is_none_or(|first| *first == 0) {
         return answer_text(&call, text);
     }
@@ -248,7 +251,7 @@ unsafe extern "C" fn replace(
     let Some(mut room) = call.room(functions::replaced_length(text, pattern, by)) else { return };
     functions::replace(text, pattern, by, room.bytes());
     let length = room.bytes as u64;
-    // SAFETY: the context is that of this call. SQLite frees what it has given.
+    // SAFETY: the context is valid during the call, and SQLite frees the buffer that it allocated.
     unsafe {
         let free = Some(ffi::sqlite3_free as unsafe extern "C" fn(_));
         ffi::sqlite3_result_text64(context, room.leave().cast(), length, free, UTF8);
@@ -266,9 +269,9 @@ unsafe extern "C" fn trim<const LEFT: bool, const RIGHT: bool>(
     answer_text(&call, functions::trimmed(text, characters, ends));
 }
 
-/// The answer is a part of a value, which SQLite copies.
+/// Returns a text result, which SQLite copies.
 fn answer_text(call: &Call, text: &[u8]) {
-    // SAFETY: the context is that of this call, and the text is there while it is copied.
+    // SAFETY: the context is valid during the call, and `text` is valid while SQLite copies it.
     unsafe {
         ffi::sqlite3_result_text64(
             call.context,
@@ -298,7 +301,7 @@ unsafe extern "C" fn unhex(
     if functions::unhex(text, between, put).is_none() {
         return;
     }
-    // SAFETY: the context is that of this call. SQLite frees what it has given.
+    // SAFETY: the context is valid during the call, and SQLite frees the buffer that it allocated.
     unsafe {
         let free = Some(ffi::sqlite3_free as unsafe extern "C" fn(_));
         ffi::sqlite3_result_blob64(context, room.leave().cast(), length as u64, free);

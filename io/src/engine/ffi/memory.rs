@@ -1,11 +1,10 @@
-//! A limit on the memory that SQLite takes for one call, counted per thread.
+//! A per-thread limit on the memory that SQLite allocates for one engine call.
 //!
-//! SQLite's own limit (`sqlite3_hard_heap_limit64`) is one for the whole process: one statement at
-//! it would starve every other database of the node. Here SQLite's allocator is wrapped, and each
-//! thread counts what it has taken less what it has given back. [`limited`] sets how much more
-//! the thread may take; beyond it an allocation fails, and SQLite fails the statement with
-//! `SQLITE_NOMEM`, as it would on a machine without memory. An engine runs each call on one
-//! thread, so this is a limit on the call.
+//! SQLite's own limit (`sqlite3_hard_heap_limit64`) is process-wide, so one statement could starve
+//! every other database on the node. Instead, SQLite's allocator is wrapped and each thread tracks
+//! its net allocation. [`limited`] sets the thread's budget. An allocation beyond it fails, and
+//! SQLite fails the statement with `SQLITE_NOMEM`. Each engine call runs on one thread, so this
+//! limits the call.
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
@@ -13,15 +12,15 @@ use std::sync::OnceLock;
 
 use rusqlite::ffi;
 
-/// No limit: so much that counting up and down never reaches zero.
+/// A budget so large that it never reaches zero, with headroom against overflow.
 const UNLIMITED: i64 = i64::MAX / 2;
 
 thread_local! {
-    /// What this thread may still take.
+    /// This thread's remaining budget in bytes.
     static LEFT: Cell<i64> = const { Cell::new(UNLIMITED) };
 }
 
-/// SQLite's own allocator, asked for before ours takes its place.
+/// SQLite's original allocator, saved before it is replaced.
 static BELOW: OnceLock<Methods> = OnceLock::new();
 
 #[derive(Clone, Copy)]
@@ -32,29 +31,29 @@ struct Methods {
     size: unsafe extern "C" fn(*mut c_void) -> c_int,
 }
 
-/// Has the C library give back to the system what SQLite has freed: by itself it keeps most of that.
+/// Asks the C library to return freed memory to the operating system, which it rarely does unasked.
 pub(crate) fn give_back() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
         unsafe extern "C" {
             fn malloc_trim(pad: usize) -> c_int;
         }
-        // SAFETY: any thread may call it at any time; it changes nothing that is in use.
+        // SAFETY: `malloc_trim` is thread-safe and does not touch live allocations.
         unsafe { malloc_trim(0) };
     }
 }
 
-/// Whether what this thread does now is limited.
+/// Whether this thread currently has a memory limit.
 pub(super) fn is_limited() -> bool {
     LEFT.get() < UNLIMITED / 2
 }
 
-/// Runs `work`, in which SQLite may take `bytes` more than it gives back.
+/// Runs `work` with a budget of `bytes` for SQLite's net allocation.
 pub(crate) fn limited<T>(bytes: u64, work: impl FnOnce() -> T) -> T {
     Allowance::new(bytes).limited(work)
 }
 
-/// Runs `work` with so much; what is left of it then.
+/// Runs `work` with a budget of `bytes`, and also returns the remaining budget.
 fn limited_to<T>(bytes: i64, work: impl FnOnce() -> T) -> (T, i64) {
     struct Restore;
     impl Drop for Restore {
@@ -68,7 +67,7 @@ fn limited_to<T>(bytes: i64, work: impl FnOnce() -> T) -> (T, i64) {
     (result, LEFT.get())
 }
 
-/// What SQLite may take in several calls together, on one thread.
+/// A memory budget shared by several calls on one thread.
 #[derive(Debug)]
 pub(crate) struct Allowance {
     left: i64,
@@ -79,14 +78,14 @@ impl Allowance {
         Self { left: i64::try_from(bytes).unwrap_or(UNLIMITED).min(UNLIMITED) }
     }
 
-    /// Runs `work`, in which SQLite may take what is left.
+    /// Runs `work` with the remaining budget.
     pub(crate) fn limited<T>(&mut self, work: impl FnOnce() -> T) -> T {
         let (result, left) = limited_to(self.left, work);
         self.left = left;
         result
     }
 
-    /// Runs `work` without the limit. What it gives back may be taken again.
+    /// Runs `work` without a limit, but still accounts for its net allocation.
     pub(crate) fn unlimited<T>(&mut self, work: impl FnOnce() -> T) -> T {
         let (result, left) = limited_to(UNLIMITED, work);
         self.left += left - UNLIMITED;
@@ -94,7 +93,7 @@ impl Allowance {
     }
 }
 
-/// Runs `work` without the limit: what must not fail, like undoing.
+/// Runs `work` without a limit. For operations that must not fail, such as a rollback.
 pub(crate) fn unlimited<T>(work: impl FnOnce() -> T) -> T {
     let before = LEFT.replace(UNLIMITED);
     let result = work();
@@ -102,16 +101,17 @@ pub(crate) fn unlimited<T>(work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Puts the counting allocator in place. Once a process, before SQLite is used for anything.
+/// Installs the counting allocator. Idempotent, but the first call must precede any use of SQLite.
 ///
 /// # Errors
-/// SQLite was used before: then it has an allocator that nothing counts.
+/// SQLite was already initialized with its default allocator.
 pub(crate) fn install() -> Result<(), &'static str> {
     static DONE: OnceLock<bool> = OnceLock::new();
     if *DONE.get_or_init(wrap) {
         Ok(())
     } else {
-        Err("SQLite was used before its memory could be limited: open an engine first")
+        Err("cannot install the SQLite memory limit because SQLite is already initialized; open \
+             an engine first")
     }
 }
 
@@ -126,8 +126,8 @@ fn wrap() -> bool {
         xShutdown: None,
         pAppData: std::ptr::null_mut(),
     };
-    // SAFETY: the option takes one pointer to such a structure and fills it. It fails, and does
-    // nothing, if SQLite is initialised.
+    // SAFETY: this option fills the structure behind the pointer. It fails without effect if SQLite
+    // is already initialized.
     if unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_GETMALLOC, &raw mut below) }
         != ffi::SQLITE_OK
     {
@@ -147,8 +147,8 @@ fn wrap() -> bool {
         xRealloc: Some(counted_realloc),
         ..below
     };
-    // SAFETY: SQLite copies the structure. Its functions are ours or its own, live as long as the
-    // process, and ours keep the contract of those that they wrap.
+    // SAFETY: SQLite copies the structure. All its functions are static, and the wrappers keep the
+    // contracts of the functions that they wrap.
     unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_MALLOC, &raw const ours) == ffi::SQLITE_OK }
 }
 
@@ -156,10 +156,10 @@ unsafe extern "C" fn counted_malloc(bytes: c_int) -> *mut c_void {
     let (Some(below), true) = (BELOW.get(), i64::from(bytes) <= LEFT.get()) else {
         return std::ptr::null_mut();
     };
-    // SAFETY: SQLite's own allocator, called as SQLite calls it.
+    // SAFETY: forwards SQLite's arguments to its original allocator.
     let memory = unsafe { (below.malloc)(bytes) };
     if !memory.is_null() {
-        // SAFETY: `memory` has just come from that allocator.
+        // SAFETY: `memory` was just returned by that allocator.
         LEFT.set(LEFT.get() - i64::from(unsafe { (below.size)(memory) }));
     }
     memory
@@ -167,16 +167,16 @@ unsafe extern "C" fn counted_malloc(bytes: c_int) -> *mut c_void {
 
 unsafe extern "C" fn counted_free(memory: *mut c_void) {
     if let Some(below) = BELOW.get() {
-        // SAFETY: SQLite frees only what it got from here, which came from that allocator.
+        // SAFETY: SQLite frees only pointers that the wrappers got from the original allocator.
         LEFT.set(LEFT.get() + i64::from(unsafe { (below.size)(memory) }));
-        // SAFETY: as above; it is not used again.
+        // SAFETY: as above, and the pointer is not used again.
         unsafe { (below.free)(memory) }
     }
 }
 
 unsafe extern "C" fn counted_realloc(memory: *mut c_void, bytes: c_int) -> *mut c_void {
     let Some(below) = BELOW.get() else { return std::ptr::null_mut() };
-    // SAFETY: SQLite reallocates only what it got from here.
+    // SAFETY: SQLite reallocates only pointers that the wrappers got from the original allocator.
     let before = i64::from(unsafe { (below.size)(memory) });
     if i64::from(bytes) - before > LEFT.get() {
         return std::ptr::null_mut();
@@ -184,7 +184,7 @@ unsafe extern "C" fn counted_realloc(memory: *mut c_void, bytes: c_int) -> *mut 
     // SAFETY: as above.
     let moved = unsafe { (below.realloc)(memory, bytes) };
     if !moved.is_null() {
-        // SAFETY: `moved` has just come from that allocator.
+        // SAFETY: `moved` was just returned by that allocator.
         LEFT.set(LEFT.get() + before - i64::from(unsafe { (below.size)(moved) }));
     }
     moved

@@ -1,6 +1,6 @@
-//! What SQLite offers and rusqlite does not wrap: the only unsafe code of this crate.
+//! SQLite APIs that rusqlite does not wrap. This is the only unsafe code in the crate.
 //!
-//! The declarations are rusqlite's own, generated from the header of the SQLite that is compiled in.
+//! The declarations are rusqlite's, generated from the header of the bundled SQLite.
 
 #![allow(unsafe_code)]
 
@@ -15,10 +15,10 @@ use std::ffi::c_int;
 
 use rusqlite::{Connection, ffi};
 
-/// Whether foreign keys are violated that are only checked when the transaction ends.
+/// Whether the open transaction has unresolved deferred foreign key violations.
 pub(super) fn has_deferred_violations(conn: &Connection) -> bool {
     let (mut current, mut highest): (c_int, c_int) = (0, 0);
-    // SAFETY: the handle is open for as long as `conn` is borrowed; both out-pointers are valid.
+    // SAFETY: the handle is open while `conn` is borrowed, and both out-pointers are valid.
     let rc = unsafe {
         ffi::sqlite3_db_status(
             conn.handle(),

@@ -1,4 +1,4 @@
-//! The preupdate hook: SQLite tells of every row just before it changes it.
+//! SQLite's preupdate hook, which reports every row just before it changes.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::marker::PhantomData;
@@ -7,28 +7,29 @@ use std::ops::Deref;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ffi};
 
-/// What is told of each row.
+/// The callback for each row change.
 type Observer = Box<dyn FnMut(&RowChange<'_>) + Send>;
 
-/// A connection whose row changes are observed.
+/// A connection with a preupdate hook.
 pub(crate) struct Observed {
     conn: Connection,
-    /// From `Box::into_raw`; SQLite holds it until the hook is taken away in `drop`.
+    /// From `Box::into_raw`. SQLite holds the pointer until `drop` removes the hook.
     observer: *mut Observer,
 }
 
-// SAFETY: `Connection` is `Send`, and so is the observer, which only the connection's thread calls.
+// SAFETY: `Connection` and the observer are `Send`, and only the thread that uses the connection
+// calls the observer.
 unsafe impl Send for Observed {}
 
 impl Observed {
-    /// Has `observer` told of each row that `conn` is about to change. It must change nothing
+    /// Calls `observer` for each row that `conn` is about to change. The observer must not write
     /// through the connection.
     pub(crate) fn new(
         conn: Connection,
         observer: impl FnMut(&RowChange<'_>) + Send + 'static,
     ) -> Self {
         let observer: *mut Observer = Box::into_raw(Box::new(Box::new(observer)));
-        // SAFETY: the handle is open; `observer` stays valid until `drop` has taken the hook away.
+        // SAFETY: the handle is open, and `observer` stays valid until `drop` removes the hook.
         unsafe {
             ffi::sqlite3_preupdate_hook(conn.handle(), Some(observed), observer.cast::<c_void>());
         }
@@ -46,8 +47,8 @@ impl Deref for Observed {
 
 impl Drop for Observed {
     fn drop(&mut self) {
-        // SAFETY: the handle is open until `conn` is dropped, after this. Without the hook nothing
-        // refers to the observer any more, which came from `Box::into_raw`.
+        // SAFETY: the handle is open, since `conn` is dropped after this. Once the hook is removed
+        // nothing refers to the observer, which came from `Box::into_raw`.
         unsafe {
             ffi::sqlite3_preupdate_hook(self.conn.handle(), None, std::ptr::null_mut());
             drop(Box::from_raw(self.observer));
@@ -55,61 +56,61 @@ impl Drop for Observed {
     }
 }
 
-/// What is done to the row.
+/// The kind of row change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Change {
-    /// It comes to be.
+    /// The row is inserted.
     Insert,
-    /// It gets other values, or another rowid.
+    /// The row's values or rowid change.
     Update,
-    /// It goes.
+    /// The row is deleted.
     Delete,
 }
 
-/// A row that is about to change; valid while the observer runs.
+/// A row that is about to change. Valid only while the observer runs.
 pub(crate) struct RowChange<'a> {
     db: *mut ffi::sqlite3,
     pub(crate) change: Change,
     pub(crate) table: &'a str,
-    /// Before the change; meaningless for a table without rowids, and for an insert.
+    /// The rowid before the change. Undefined for inserts and WITHOUT ROWID tables.
     pub(crate) old_rowid: i64,
-    /// After the change; meaningless for a table without rowids, and for a delete.
+    /// The rowid after the change. Undefined for deletes and WITHOUT ROWID tables.
     pub(crate) new_rowid: i64,
     _valid: PhantomData<&'a ()>,
 }
 
-/// A value cannot be had: there is no memory for it.
+/// A column value could not be read because memory ran out.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NoValue;
 
 impl<'a> RowChange<'a> {
-    /// Whether the statement itself changes the row, and not a trigger or a foreign key.
+    /// Whether the statement itself changes the row, rather than a trigger or a foreign key action.
     pub(crate) fn is_direct(&self) -> bool {
-        // SAFETY: called while the hook runs, as it must be.
+        // SAFETY: a `RowChange` exists only while the hook runs, as SQLite requires.
         unsafe { ffi::sqlite3_preupdate_depth(self.db) == 0 }
     }
 
-    /// Whether a BLOB in the row is about to be written in place. SQLite calls this a delete, but the
-    /// row stays; what it will hold cannot be asked for.
+    /// Whether a BLOB in the row is about to be written in place. SQLite reports this as a delete,
+    /// although the row remains, and does not provide the new value.
     pub(crate) fn is_blob_write(&self) -> bool {
-        // SAFETY: called while the hook runs, as it must be.
+        // SAFETY: a `RowChange` exists only while the hook runs, as SQLite requires.
         unsafe { ffi::sqlite3_preupdate_blobwrite(self.db) >= 0 }
     }
 
-    /// A value of the row before an update or delete, by the number of the column in its table.
+    /// The value of a column, by table column number, before an update or delete.
     pub(crate) fn old_value(&self, column: usize) -> Result<ValueRef<'a>, NoValue> {
         self.value(column, ffi::sqlite3_preupdate_old)
     }
 
-    /// A value of the row after an update or insert, by the number of the column in its table.
+    /// The value of a column, by table column number, after an update or insert.
     pub(crate) fn new_value(&self, column: usize) -> Result<ValueRef<'a>, NoValue> {
         self.value(column, ffi::sqlite3_preupdate_new)
     }
 
-    /// The connection, to look at its schema.
+    /// A non-owning handle to the connection, for reading its schema.
     pub(crate) fn connection(&self) -> rusqlite::Result<Connection> {
-        // SAFETY: the handle is open while the hook runs; the new value does not close it, and does
-        // not outlive the call of the observer, to which `self` is only lent.
+        // SAFETY: the handle is open while the hook runs. The result does not close it, and is not
+        // kept beyond the observer call that borrows `self`.
         unsafe { Connection::from_handle(self.db) }
     }
 
@@ -120,14 +121,14 @@ impl<'a> RowChange<'a> {
     ) -> Result<ValueRef<'a>, NoValue> {
         let column = c_int::try_from(column).map_err(|_| NoValue)?;
         let mut value = std::ptr::null_mut();
-        // SAFETY: called while the hook runs; SQLite checks `column`. Without memory it may answer
-        // OK and leave the pointer as it was, so null is checked too.
+        // SAFETY: the hook is running, and SQLite range-checks `column`. When out of memory it may
+        // return OK without setting the pointer, so null is checked too.
         let rc = unsafe { read(self.db, column, &raw mut value) };
         if rc != ffi::SQLITE_OK || value.is_null() {
             return Err(NoValue);
         }
-        // SAFETY: the value is SQLite's, protected, and stays until the hook returns. Its bytes are
-        // read after its type and before its length, as SQLite asks for.
+        // SAFETY: this is a protected value that lives until the hook returns. The type, bytes and
+        // length are read in the order that SQLite requires.
         unsafe {
             Ok(match ffi::sqlite3_value_type(value) {
                 ffi::SQLITE_INTEGER => ValueRef::Integer(ffi::sqlite3_value_int64(value)),
@@ -147,7 +148,7 @@ impl<'a> RowChange<'a> {
 }
 
 /// # Safety
-/// `start` is null or points to `length` bytes that stay for `'a`.
+/// `start` must be null or point to `length` bytes that are valid for `'a`.
 unsafe fn bytes<'a>(start: *const u8, length: c_int) -> Result<&'a [u8], NoValue> {
     let length = usize::try_from(length).map_err(|_| NoValue)?;
     if length == 0 {
@@ -155,12 +156,12 @@ unsafe fn bytes<'a>(start: *const u8, length: c_int) -> Result<&'a [u8], NoValue
     } else if start.is_null() {
         Err(NoValue)
     } else {
-        // SAFETY: as promised by the caller.
+        // SAFETY: guaranteed by the caller.
         Ok(unsafe { std::slice::from_raw_parts(start, length) })
     }
 }
 
-/// Called by SQLite. A panic in it ends the process: it must not unwind through C.
+/// The callback that SQLite invokes. A panic aborts the process, since it cannot unwind through C.
 unsafe extern "C" fn observed(
     observer: *mut c_void,
     db: *mut ffi::sqlite3,
@@ -175,10 +176,10 @@ unsafe extern "C" fn observed(
         ffi::SQLITE_UPDATE => Change::Update,
         _ => Change::Delete,
     };
-    // SAFETY: SQLite hands over a C string that stays while the hook runs.
+    // SAFETY: SQLite passes a C string that is valid while the hook runs.
     let table = unsafe { CStr::from_ptr(table) }.to_str().unwrap_or_default();
-    // SAFETY: the pointer that was given to `sqlite3_preupdate_hook`, valid until it is taken away.
-    // The observer changes no row, so it is never called while it runs.
+    // SAFETY: this is the pointer given to `sqlite3_preupdate_hook`, valid until the hook is
+    // removed. The observer changes no rows, so it is never re-entered.
     let observer = unsafe { &mut *observer.cast::<Observer>() };
     observer(&RowChange { db, change, table, old_rowid, new_rowid, _valid: PhantomData });
 }

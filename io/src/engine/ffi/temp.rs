@@ -1,8 +1,8 @@
-//! Where SQLite puts its temporary files, and how much goes into them.
+//! Controls where SQLite puts temporary files and how much it writes to them.
 //!
-//! SQLite bounds what a statement takes of the memory, not what it sorts or keeps on the disk instead. So its own
-//! access to files is wrapped, for files that go when they are closed: their writes are counted, and fail with
-//! `SQLITE_FULL` once there is no room for them, as they would on a disk that is full.
+//! The memory limit does not cover sorts and temporary tables that spill to disk. The default VFS
+//! is therefore wrapped: writes to delete-on-close files are counted, and fail with `SQLITE_FULL`
+//! when disk space runs low.
 
 use std::cell::Cell;
 use std::ffi::{CString, c_int, c_void};
@@ -12,7 +12,7 @@ use rusqlite::ffi;
 
 use super::memory;
 
-/// How much a thread writes before it looks for room again.
+/// How many bytes a thread writes between checks of the free disk space.
 const LOOK_BYTES: usize = 1024 * 1024;
 
 type Open = unsafe extern "C" fn(
@@ -25,14 +25,14 @@ type Open = unsafe extern "C" fn(
 type Write =
     unsafe extern "C" fn(*mut ffi::sqlite3_file, *const c_void, c_int, ffi::sqlite3_int64) -> c_int;
 
-/// What SQLite does by itself.
+/// The original VFS entry point, and the disk space check.
 struct Below {
     open: Open,
-    /// Says why there is no room for more.
+    /// Returns the reason if there is not enough disk space.
     lacks_room: fn() -> Option<String>,
 }
 
-/// The methods of its temporary files, all of one kind.
+/// The original write method and the wrapped method table. All temporary files share one table.
 struct Methods {
     write: Write,
     counted: ffi::sqlite3_io_methods,
@@ -42,45 +42,47 @@ static BELOW: OnceLock<Below> = OnceLock::new();
 static METHODS: OnceLock<Methods> = OnceLock::new();
 
 thread_local! {
-    /// What this thread has written since it last looked for room.
+    /// Bytes that this thread has written since its last disk space check.
     static WRITTEN: Cell<usize> = const { Cell::new(0) };
-    /// Why it was refused to write more.
+    /// Why this thread's last write was refused.
     static REFUSED: Cell<Option<String>> = const { Cell::new(None) };
 }
 
-/// Has SQLite put them into this directory. To be called once, and before anything else of SQLite's.
+/// Sets SQLite's temporary directory. Call once, before any other use of SQLite.
 pub(crate) fn put_into(dir: CString) {
-    // SAFETY: nobody reads it yet, and the text stays for as long as the process lives.
+    // SAFETY: SQLite is not in use yet, so nothing reads the variable, and the string is leaked.
     unsafe { ffi::sqlite3_temp_directory = dir.into_raw() }
 }
 
-/// From now on a call whose memory is limited, see [`memory::limited`], writes no more into them where
-/// `lacks_room` says why. Holds for connections that are opened later. To be called once.
+/// Makes temporary file writes fail when `lacks_room` returns a reason. Applies to memory-limited
+/// calls (see [`memory::limited`]) on connections opened afterwards. Call once.
 ///
 /// # Errors
-/// SQLite cannot be told so.
+/// The VFS wrapper cannot be installed.
 pub(crate) fn bound(lacks_room: fn() -> Option<String>) -> Result<(), &'static str> {
     memory::install()?;
-    let failed = "SQLite's access to files cannot be wrapped";
-    // SAFETY: the default is there for as long as the process lives, and no one changes it.
+    let failed = "cannot install the SQLite VFS wrapper";
+    // SAFETY: the default VFS lives for the whole process and is never modified.
     let own = unsafe { ffi::sqlite3_vfs_find(std::ptr::null()).as_ref() }.ok_or(failed)?;
     let open = own.xOpen.ok_or(failed)?;
-    BELOW.set(Below { open, lacks_room }).map_err(|_| "it is wrapped already")?;
+    BELOW
+        .set(Below { open, lacks_room })
+        .map_err(|_| "the SQLite VFS wrapper is already installed")?;
     let wrapped = ffi::sqlite3_vfs {
         pNext: std::ptr::null_mut(),
         zName: c"quorate".as_ptr(),
         xOpen: Some(open_counted),
         ..*own
     };
-    // SAFETY: it stays for as long as the process lives. Its functions are SQLite's own, which take what they need
-    // from the fields that are copied, and one that calls SQLite's own.
+    // SAFETY: the structure is leaked, so it lives for the whole process. Its functions are
+    // SQLite's own, which rely only on the copied fields, plus one that forwards to SQLite's.
     match unsafe { ffi::sqlite3_vfs_register(Box::into_raw(Box::new(wrapped)), 1) } {
         ffi::SQLITE_OK => Ok(()),
         _ => Err(failed),
     }
 }
 
-/// Why this thread could not write more into a temporary file, if that was so since it was last asked.
+/// Takes the reason why this thread's last temporary file write was refused, if it was.
 pub(crate) fn refused() -> Option<String> {
     REFUSED.take()
 }
@@ -93,17 +95,17 @@ unsafe extern "C" fn open_counted(
     out_flags: *mut c_int,
 ) -> c_int {
     let Some(below) = BELOW.get() else { return ffi::SQLITE_CANTOPEN };
-    // SAFETY: SQLite's own function, called as SQLite calls it.
+    // SAFETY: forwards SQLite's arguments to the original function.
     let rc = unsafe { (below.open)(vfs, name, file, flags, out_flags) };
     if rc != ffi::SQLITE_OK || flags & ffi::SQLITE_OPEN_DELETEONCLOSE == 0 {
         return rc;
     }
-    // SAFETY: a file that is open has methods, which stay for as long as the process lives.
+    // SAFETY: an open file has a method table, which lives for the whole process.
     let Some(own) = (unsafe { (*file).pMethods.as_ref() }) else { return rc };
     let Some(write) = own.xWrite else { return rc };
     let methods = METHODS.get_or_init(|| Methods {
         write,
-        // By the later versions files are enlarged, and written through memory, without a call of `xWrite`.
+        // Version 3 adds memory mapping, through which files grow and are written without `xWrite`.
         counted: ffi::sqlite3_io_methods {
             iVersion: own.iVersion.min(2),
             xWrite: Some(write_counted),
@@ -111,7 +113,8 @@ unsafe extern "C" fn open_counted(
         },
     });
     if std::ptr::fn_addr_eq(methods.write, write) {
-        // SAFETY: nobody else has the file yet. The methods are its own but for one, which calls its own.
+        // SAFETY: the file is not shared yet. The new table has the file's own methods, except for
+        // one that forwards to the original.
         unsafe { (*file).pMethods = &raw const methods.counted };
     }
     rc
@@ -127,11 +130,11 @@ unsafe extern "C" fn write_counted(
     if memory::is_limited() && !has_room(usize::try_from(count).unwrap_or(0)) {
         return ffi::SQLITE_FULL;
     }
-    // SAFETY: the file's own method, called as SQLite calls it.
+    // SAFETY: forwards SQLite's arguments to the file's original method.
     unsafe { (methods.write)(file, bytes, count, at) }
 }
 
-/// Counts `bytes` that are to be written.
+/// Counts `bytes` as written, and returns false if there is not enough disk space.
 fn has_room(bytes: usize) -> bool {
     let written = WRITTEN.get() + bytes;
     if written < LOOK_BYTES {
@@ -139,7 +142,7 @@ fn has_room(bytes: usize) -> bool {
         return true;
     }
     let reason = BELOW.get().and_then(|below| (below.lacks_room)());
-    // Whoever is refused is refused again, whatever little it writes.
+    // After a refusal, check again on the next write, however small.
     WRITTEN.set(if reason.is_some() { LOOK_BYTES } else { 0 });
     let has = reason.is_none();
     REFUSED.set(reason);

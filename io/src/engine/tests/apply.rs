@@ -1,4 +1,4 @@
-//! Applying what another copy executed.
+//! Applying the effects of another copy.
 
 use quorate_core::engine::Fault;
 
@@ -14,7 +14,7 @@ fn filled() -> Copies {
     copies
 }
 
-/// Changes the follower behind the back of all, then applies what the owner does.
+/// Modifies the follower's file directly with `behind`, then applies the owner's `statement` to it.
 fn diverge(behind: &str, statement: &str) -> (Copies, Fault) {
     let mut copies = filled();
     let path = copies.follower.path().to_owned();
@@ -27,22 +27,22 @@ fn diverge(behind: &str, statement: &str) -> (Copies, Fault) {
     let fault = copies
         .follower
         .apply(&[Effect { at: at(3), effects: executed.effects }], &[])
-        .expect_err("the difference was not seen");
+        .expect_err("the divergence was not detected");
     (copies, fault)
 }
 
 #[test]
-fn a_copy_that_differs_stops_with_a_conflict_and_changes_nothing() {
+fn diverged_copy_stops_with_a_conflict_and_changes_nothing() {
     for (behind, statement, says) in [
         ("UPDATE t SET v = 'x' WHERE id = 1", "UPDATE t SET v = 'c' WHERE id = 1", "rowid 1"),
-        ("UPDATE t SET v = 'x' WHERE id = 1", "DELETE FROM t WHERE id = 1", "other values"),
+        ("UPDATE t SET v = 'x' WHERE id = 1", "DELETE FROM t WHERE id = 1", "different values"),
         ("DELETE FROM t WHERE id = 2", "DELETE FROM t WHERE id = 2", "no row with rowid 2"),
         ("DELETE FROM t WHERE id = 2", "UPDATE t SET v = 'c' WHERE id = 2", "no row"),
         ("INSERT INTO t VALUES(3, 'x')", "INSERT INTO t VALUES(3, 'c')", "t.id"),
         ("INSERT INTO t VALUES(9, 'c')", "INSERT INTO t VALUES(3, 'c')", "t.v"),
         ("DELETE FROM w", "UPDATE w SET v = 2", "key (\"k\")"),
         ("ALTER TABLE t ADD COLUMN x", "INSERT INTO t VALUES(3, 'c')", "columns"),
-        ("DROP TABLE t", "INSERT INTO t VALUES(3, 'c')", "no table t"),
+        ("DROP TABLE t", "INSERT INTO t VALUES(3, 'c')", "table t does not exist"),
         ("CREATE TABLE n(a)", "CREATE TABLE n(b)", "already exists"),
     ] {
         let (mut copies, fault) = diverge(behind, statement);
@@ -61,7 +61,7 @@ fn a_copy_that_differs_stops_with_a_conflict_and_changes_nothing() {
 }
 
 #[test]
-fn entries_at_or_before_the_position_are_passed_over() {
+fn already_applied_entries_are_skipped() {
     let mut copies = filled();
     copies.follower.apply(&copies.log, &[]).unwrap();
     copies.follower.apply(&copies.log[..1], &[]).unwrap();
@@ -70,7 +70,7 @@ fn entries_at_or_before_the_position_are_passed_over() {
 }
 
 #[test]
-fn an_entry_that_changes_no_content_moves_the_position() {
+fn empty_entry_advances_the_position() {
     let mut copies = filled();
     let before = copies.follower.content_hash().unwrap().hash;
     copies.follower.apply(&[Effect { at: at(9), effects: bytes::Bytes::new() }], &[]).unwrap();
@@ -80,7 +80,7 @@ fn an_entry_that_changes_no_content_moves_the_position() {
 }
 
 #[test]
-fn a_bad_entry_undoes_those_applied_with_it() {
+fn bad_entry_rolls_back_the_whole_apply_call() {
     let mut copies = filled();
     copies.run(&["INSERT INTO t VALUES(3, 'c')"]);
     let mut entries = copies.log.clone();
@@ -96,7 +96,7 @@ fn a_bad_entry_undoes_those_applied_with_it() {
 }
 
 #[test]
-fn triggers_foreign_keys_and_checks_are_not_asked_again() {
+fn triggers_foreign_keys_and_checks_do_not_run_on_followers() {
     let mut copies = filled();
     copies.run(&[
         "CREATE TABLE c(id INTEGER PRIMARY KEY, t REFERENCES t, n CHECK (n > 0))",
@@ -114,7 +114,7 @@ fn triggers_foreign_keys_and_checks_are_not_asked_again() {
 }
 
 #[test]
-fn the_owner_changes_and_every_copy_goes_on() {
+fn copies_stay_equal_across_owner_changes() {
     let mut copies = filled();
     copies.run(&[
         "CREATE TABLE s(id INTEGER PRIMARY KEY AUTOINCREMENT, v)",

@@ -1,4 +1,4 @@
-//! A caretaker's statements add no rows by themselves, whatever they are called.
+//! A caretaker rejects every statement that inserts rows directly.
 
 use quorate_core::engine::Rights;
 
@@ -25,14 +25,14 @@ fn copies() -> Copies {
 fn caretaker() -> Copies {
     let mut copies = copies();
     copies.limits.rights = Rights::Caretaker;
-    // Everything is compiled anew, and virtual tables are connected to again.
+    // Reopen, so that statements are recompiled and virtual tables are reconnected.
     let path = copies.owner.path().to_owned();
     copies.owner = SqliteEngine::open(&path).unwrap();
     copies
 }
 
 #[test]
-fn every_form_of_an_insert_is_refused_to_a_caretaker_and_leaves_nothing() {
+fn caretaker_rejects_every_form_of_insert() {
     let mut copies = caretaker();
     for sql in [
         "INSERT INTO t VALUES(3, 'c')",
@@ -54,7 +54,7 @@ fn every_form_of_an_insert_is_refused_to_a_caretaker_and_leaves_nothing() {
 }
 
 #[test]
-fn what_changes_rows_or_the_schema_is_a_caretakers_business_and_so_is_what_its_triggers_insert() {
+fn caretaker_allows_updates_deletes_ddl_and_inserts_by_triggers() {
     let mut copies = caretaker();
     for sql in [
         "UPDATE t SET v = 'x' WHERE id = 1",
@@ -78,7 +78,7 @@ fn what_changes_rows_or_the_schema_is_a_caretakers_business_and_so_is_what_its_t
 }
 
 #[test]
-fn a_statement_that_an_owner_has_compiled_is_judged_anew_for_a_caretaker() {
+fn cached_insert_is_rejected_once_the_owner_becomes_a_caretaker() {
     let mut copies = copies();
     let insert = "INSERT INTO t(v) VALUES(random())";
     copies.run(&[insert]);

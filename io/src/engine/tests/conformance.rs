@@ -1,11 +1,11 @@
-//! The suite that every engine has to pass, on files; and beside the engine in memory, on which the
-//! simulator rests: what that one answers, SQLite answers.
+//! Runs the engine conformance suite on SQLite files, and checks that SQLite gives the same results
+//! as the simulator's in-memory engine.
 
 use quorate_core::engine::conformance::{self, Bench, InMemory};
 
 use super::*;
 
-/// Copies in files.
+/// Creates copies as files in a temporary directory.
 struct OnFiles {
     dir: TempDir,
     made: usize,
@@ -37,7 +37,7 @@ impl Bench for OnFiles {
 }
 
 #[test]
-fn it_keeps_what_every_engine_promises() {
+fn sqlite_engine_passes_the_conformance_suite() {
     for (promise, case) in conformance::cases() {
         println!("{promise}");
         case(&mut OnFiles::new());
@@ -45,7 +45,7 @@ fn it_keeps_what_every_engine_promises() {
 }
 
 #[test]
-fn it_answers_what_the_engine_in_memory_answers() {
+fn sqlite_engine_matches_the_in_memory_engine() {
     for seed in 0..40 {
         let files = conformance::transcript(&mut OnFiles::new(), seed, 40);
         let memory = conformance::transcript(&mut InMemory, seed, 40);

@@ -1,4 +1,4 @@
-//! `DESCRIBE` tells what a statement is, and does nothing.
+//! `DESCRIBE` reports on a statement without running it.
 
 use super::*;
 use crate::engine::SqliteReader;
@@ -13,7 +13,7 @@ fn row(what: &str, name: Option<&str>, decltype: Option<&str>) -> Vec<Value> {
 }
 
 #[test]
-fn columns_and_parameters_are_told_in_their_order() {
+fn columns_and_parameters_are_listed_in_order() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(id INTEGER PRIMARY KEY, name VARCHAR(9))"]);
     assert_eq!(
@@ -33,7 +33,7 @@ fn columns_and_parameters_are_told_in_their_order() {
 }
 
 #[test]
-fn it_is_told_what_writes_and_nothing_is_written() {
+fn writes_are_reported_but_not_executed() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)"]);
     let before = copies.owner.content_hash().unwrap();
@@ -52,7 +52,7 @@ fn it_is_told_what_writes_and_nothing_is_written() {
     ] {
         let reader = described(&copies.owner, sql);
         assert_eq!(reader[0][1], text(what), "{sql}");
-        // Whoever writes tells the same, and has nothing to send to others.
+        // The writer returns the same description and produces no effects.
         let executed = copies
             .owner
             .execute(&[transaction(&[&format!("DESCRIBE {sql}")])], &copies.limits)
@@ -64,7 +64,7 @@ fn it_is_told_what_writes_and_nothing_is_written() {
 }
 
 #[test]
-fn a_transaction_sees_what_it_has_made_and_a_reader_the_schema_of_now() {
+fn describe_sees_the_current_schema() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)"]);
     let mut reader = copies.owner.reader().unwrap();
@@ -82,16 +82,20 @@ fn a_transaction_sees_what_it_has_made_and_a_reader_the_schema_of_now() {
 }
 
 #[test]
-fn what_could_not_be_run_is_not_described() {
+fn invalid_statements_fail_to_be_described() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)"]);
     for (sql, kind, says) in [
         ("DESCRIBE SELECT * FROM nosuch", SqlErrorKind::Statement, "no such table"),
         ("DESCRIBE ", SqlErrorKind::Statement, "no SQL"),
-        ("DESCRIBE SELECT 1; SELECT 2", SqlErrorKind::Statement, "second statement"),
+        ("DESCRIBE SELECT 1; SELECT 2", SqlErrorKind::Statement, "more than one statement"),
         ("DESCRIBE VACUUM", SqlErrorKind::Unsupported, "VACUUM"),
         ("DESCRIBE COMMIT", SqlErrorKind::Unsupported, "COMMIT"),
-        ("DESCRIBE SELECT * FROM _quorate_meta", SqlErrorKind::Unsupported, "belongs to"),
+        (
+            "DESCRIBE SELECT * FROM _quorate_meta",
+            SqlErrorKind::Unsupported,
+            "is reserved for Quorate",
+        ),
         ("DESCRIBE DESCRIBE SELECT 1", SqlErrorKind::Statement, "syntax error"),
     ] {
         let mut reader = copies.owner.reader().unwrap();

@@ -1,4 +1,4 @@
-//! Effects from another version, cut short or made up are refused, and change nothing.
+//! Effects that are truncated, malformed or from a newer version are rejected and change nothing.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -34,7 +34,7 @@ fn decode(bytes: &[u8]) -> usize {
 }
 
 #[test]
-fn every_kind_of_segment_is_in_the_sample() {
+fn sample_contains_every_kind_of_segment() {
     let sample = sample();
     let mut decoder = Decoder::new(&sample).unwrap();
     let mut kinds = std::collections::BTreeSet::new();
@@ -55,7 +55,7 @@ fn every_kind_of_segment_is_in_the_sample() {
 }
 
 #[test]
-fn effects_of_a_later_version_are_refused_and_named() {
+fn effects_of_a_newer_version_are_rejected() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)"]);
     let effects = Bytes::from_static(&[2, 1, 2, 3]);
@@ -63,21 +63,21 @@ fn effects_of_a_later_version_are_refused_and_named() {
     let fault = copies.follower.apply(&[Effect { at: at(2), effects }], &[]).unwrap_err();
     assert!(
         matches!(&fault, Fault::Unreadable { at: where_, reason }
-        if *where_ == at(2) && reason.contains("later version")),
+        if *where_ == at(2) && reason.contains("newer version")),
         "{fault}"
     );
     assert_eq!(SqliteEngine::open(copies.follower.path()).unwrap().content_hash().unwrap(), before);
 }
 
 #[test]
-fn effects_that_are_cut_short_change_nothing() {
+fn truncated_effects_change_nothing() {
     let effects = sample();
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, v, w)"]);
     let before = copies.follower.content_hash().unwrap();
     for length in (1..effects.len()).step_by(7) {
         let entries = [Effect { at: at(2), effects: effects.slice(..length) }];
-        // A cut between two segments cannot be told; the log's own checksums see to that.
+        // Truncation at a segment boundary is undetectable here; the log's checksums catch it.
         if copies.follower.apply(&entries, &[]).is_err() {
             let path = copies.follower.path().to_owned();
             copies.follower = SqliteEngine::open(&path).unwrap();
@@ -94,7 +94,7 @@ fn effects_that_are_cut_short_change_nothing() {
 }
 
 #[test]
-fn a_length_that_is_not_there_takes_no_memory() {
+fn huge_length_does_not_allocate() {
     let huge = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
     for tag in 1..=8 {
         let mut bytes = vec![1, tag];
@@ -108,7 +108,7 @@ fn a_length_that_is_not_there_takes_no_memory() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
     #[test]
-    fn no_bytes_make_the_decoder_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn decoder_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         decode(&bytes);
         let mut versioned = vec![1];
         versioned.extend_from_slice(&bytes);
@@ -116,7 +116,7 @@ proptest! {
     }
 
     #[test]
-    fn values_come_back_as_they_were(integer: i64, real: f64, blob: Vec<u8>, check: u32) {
+    fn values_round_trip(integer: i64, real: f64, blob: Vec<u8>, check: u32) {
         let mut bytes = vec![1];
         super::super::effects::put_table(&mut bytes, "t", 5, 0);
         super::super::effects::put_insert(&mut bytes, 0, Some(integer));

@@ -1,4 +1,4 @@
-//! Opening, closing, wrong calls, damaged files, full disks.
+//! Opening and closing, API misuse, corrupt files and full disks.
 
 use quorate_core::engine::Fault;
 
@@ -6,7 +6,7 @@ use super::super::{Syncer, io_fault, snapshot_to};
 use super::*;
 
 #[test]
-fn calls_out_of_order_are_refused_and_change_nothing() {
+fn out_of_order_calls_are_rejected_and_change_nothing() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)"]);
     let write = [transaction(&["INSERT INTO t VALUES(1)"])];
@@ -24,7 +24,7 @@ fn calls_out_of_order_are_refused_and_change_nothing() {
 }
 
 #[test]
-fn what_is_open_when_the_process_ends_is_gone_and_what_is_committed_stays() {
+fn reopening_drops_the_open_batch_and_keeps_commits() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
     let before = copies.owner.content_hash().unwrap();
@@ -39,7 +39,7 @@ fn what_is_open_when_the_process_ends_is_gone_and_what_is_committed_stays() {
 }
 
 #[test]
-fn the_files_of_a_process_that_was_killed_open_at_the_last_commit() {
+fn files_of_a_killed_process_open_at_the_last_commit() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)"]);
     for n in 0..50 {
@@ -47,7 +47,7 @@ fn the_files_of_a_process_that_was_killed_open_at_the_last_commit() {
     }
     let hash = copies.owner.content_hash().unwrap();
     copies.owner.execute(&[transaction(&["INSERT INTO t VALUES(99)"])], &copies.limits).unwrap();
-    // The files as they are, without the memory of the one who writes them.
+    // Copy the files as they are on disk, without the writer's shared memory.
     let killed = copies.dir.path().join("killed.db");
     for suffix in ["", "-wal"] {
         let from = super::super::open::with_suffix(copies.owner.path(), suffix);
@@ -59,20 +59,22 @@ fn the_files_of_a_process_that_was_killed_open_at_the_last_commit() {
 }
 
 #[test]
-fn a_new_copy_is_never_made_over_something() {
+fn create_never_overwrites_existing_files() {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("db");
     for beside in ["db", "db-wal", "db-shm"] {
         std::fs::write(dir.path().join(beside), b"something").unwrap();
-        let Err(fault) = SqliteEngine::create(&path) else { panic!("made over {beside}") };
-        assert!(fault.to_string().contains(&format!("{beside} exists")), "{fault}");
+        let Err(fault) = SqliteEngine::create(&path) else {
+            panic!("created a copy although {beside} exists")
+        };
+        assert!(fault.to_string().contains(&format!("{beside} already exists")), "{fault}");
         std::fs::remove_file(dir.path().join(beside)).unwrap();
     }
     SqliteEngine::create(&path).unwrap();
 }
 
 #[test]
-fn what_is_no_copy_is_not_opened_and_not_changed() {
+fn invalid_file_is_neither_opened_nor_modified() {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("db");
     let fault = SqliteEngine::open(&path).err().unwrap();
@@ -85,11 +87,11 @@ fn what_is_no_copy_is_not_opened_and_not_changed() {
     let foreign = dir.path().join("foreign.db");
     rusqlite::Connection::open(&foreign).unwrap().execute_batch("CREATE TABLE t(a)").unwrap();
     let fault = SqliteEngine::open(&foreign).err().unwrap();
-    assert!(fault.to_string().contains("not a copy"), "{fault}");
+    assert!(fault.to_string().contains("not a Quorate copy"), "{fault}");
 }
 
 #[test]
-fn a_damaged_file_is_a_fault_and_not_an_answer() {
+fn corrupt_file_is_a_fault_not_a_sql_error() {
     let mut copies = Copies::new();
     copies.run(&[
         "CREATE TABLE t(a)",
@@ -110,7 +112,7 @@ fn a_damaged_file_is_a_fault_and_not_an_answer() {
 }
 
 #[test]
-fn sync_names_the_last_commit_and_keeps_the_wal_short() {
+fn sync_returns_the_last_commit_and_bounds_the_wal() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)"]);
     let wal = super::super::open::with_suffix(copies.owner.path(), "-wal");
@@ -129,7 +131,7 @@ fn sync_names_the_last_commit_and_keeps_the_wal_short() {
 }
 
 #[test]
-fn what_a_copy_holds_is_written_anew_when_it_is_opened() {
+fn wal_is_rewritten_on_open() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
     let path = copies.owner.path().to_owned();
@@ -143,9 +145,9 @@ fn what_a_copy_holds_is_written_anew_when_it_is_opened() {
     copies.finish();
 }
 
-/// As after a failed sync, when the system has let go of what it could not write.
+/// Simulates a failed sync after which the kernel dropped the unwritten pages.
 #[test]
-fn a_copy_whose_wal_was_lost_in_part_goes_on_from_before_once_nobody_reads_it() {
+fn partly_lost_wal_recovers_once_readers_are_closed() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
     let path = copies.owner.path().to_owned();
@@ -158,7 +160,7 @@ fn a_copy_whose_wal_was_lost_in_part_goes_on_from_before_once_nobody_reads_it() 
     bytes[durable..].fill(0);
     std::fs::write(&wal, bytes).unwrap();
     let fault = SqliteEngine::open(&path).err().unwrap();
-    assert!(matches!(&fault, Fault::Io(text) if text.contains("has lost frame")), "{fault}");
+    assert!(matches!(&fault, Fault::Io(text) if text.contains("lost on disk (frame")), "{fault}");
     drop(reader);
     let mut copy = SqliteEngine::open(&path).unwrap();
     assert_eq!(copy.position(), at(1));
@@ -168,7 +170,7 @@ fn a_copy_whose_wal_was_lost_in_part_goes_on_from_before_once_nobody_reads_it() 
 }
 
 #[test]
-fn a_wal_that_readers_have_let_grow_is_emptied_while_nothing_is_open() {
+fn oversized_wal_is_truncated_when_no_transaction_is_open() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)"]);
     let wal = super::super::open::with_suffix(copies.owner.path(), "-wal");
@@ -180,7 +182,10 @@ fn a_wal_that_readers_have_let_grow_is_emptied_while_nothing_is_open() {
     }
     let begun = std::time::Instant::now();
     copies.owner.sync().unwrap();
-    assert!(begun.elapsed() < std::time::Duration::from_secs(4), "it waits for nobody long");
+    assert!(
+        begun.elapsed() < std::time::Duration::from_secs(4),
+        "sync must not wait long for readers"
+    );
     assert!(length() > super::super::sync::WAL_BYTES_MAX);
     copies.owner.execute(&[transaction(&["INSERT INTO t VALUES(1)"])], &copies.limits).unwrap();
     reader.execute_batch("COMMIT").unwrap();
@@ -193,7 +198,7 @@ fn a_wal_that_readers_have_let_grow_is_emptied_while_nothing_is_open() {
 }
 
 #[test]
-fn syncing_from_another_thread_stops_nobody() {
+fn sync_runs_concurrently_with_writes() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)"]);
     let mut syncer = Syncer::open(copies.owner.path()).unwrap();
@@ -216,7 +221,7 @@ fn syncing_from_another_thread_stops_nobody() {
 }
 
 #[test]
-fn a_snapshot_is_a_copy_at_its_position_while_writes_go_on() {
+fn snapshot_is_consistent_during_writes() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(k TEXT PRIMARY KEY, v)", "CREATE VIRTUAL TABLE ft USING fts5(x)"]);
     for n in 0..20 {
@@ -244,7 +249,7 @@ fn a_snapshot_is_a_copy_at_its_position_while_writes_go_on() {
     assert_eq!(snapshot.content_hash().unwrap(), hash);
     snapshot.apply(&copies.log, &[]).unwrap();
     assert_eq!(snapshot.content_hash().unwrap(), copies.owner.content_hash().unwrap());
-    assert!(snapshot_to(&from, &to, |_| true).is_err(), "it was written over");
+    assert!(snapshot_to(&from, &to, |_| true).is_err(), "an existing file was overwritten");
     let stopped = copies.dir.path().join("stopped.db");
     assert!(snapshot_to(&from, &stopped, |_| false).is_err());
     assert!(!stopped.exists());
@@ -252,7 +257,7 @@ fn a_snapshot_is_a_copy_at_its_position_while_writes_go_on() {
 }
 
 #[test]
-fn a_change_that_was_not_captured_refuses_the_commit() {
+fn uncaptured_change_fails_the_commit() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)"]);
     copies.owner.execute(&[transaction(&["INSERT INTO t VALUES(1)"])], &copies.limits).unwrap();
@@ -266,7 +271,7 @@ fn a_change_that_was_not_captured_refuses_the_commit() {
 }
 
 #[test]
-fn a_disk_that_is_full_fails_the_transaction_that_needs_more_and_keeps_the_others() {
+fn full_disk_fails_only_the_transaction_that_needs_space() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)"]);
     copies.owner.executor.conn.execute_batch("PRAGMA max_page_count = 40").unwrap();
@@ -284,7 +289,7 @@ fn a_disk_that_is_full_fails_the_transaction_that_needs_more_and_keeps_the_other
 }
 
 #[test]
-fn a_disk_that_is_full_stops_an_applying_copy_which_goes_on_when_there_is_room() {
+fn full_disk_stops_applying_until_space_is_available() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)"]);
     let before = copies.follower.content_hash().unwrap();
@@ -307,7 +312,7 @@ fn a_disk_that_is_full_stops_an_applying_copy_which_goes_on_when_there_is_room()
 }
 
 #[test]
-fn an_engine_and_its_readers_may_move_to_other_threads() {
+fn engine_reader_and_syncer_are_send() {
     fn moves<T: Send>() {}
     moves::<SqliteEngine>();
     moves::<super::super::SqliteReader>();
@@ -315,7 +320,7 @@ fn an_engine_and_its_readers_may_move_to_other_threads() {
 }
 
 #[test]
-fn pages_that_were_moved_and_not_synced_are_not_relied_on_after_a_fault() {
+fn unsynced_partial_checkpoint_blocks_reopening_after_a_fault() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
     let path = copies.owner.path().to_owned();
@@ -327,7 +332,7 @@ fn pages_that_were_moved_and_not_synced_are_not_relied_on_after_a_fault() {
     copies.owner.sync().unwrap();
     copies.owner = SqliteEngine::create(&copies.dir.path().join("another.db")).unwrap();
     let refused = SqliteEngine::open_after_a_fault(&path).err().unwrap();
-    assert!(refused.to_string().contains("as soon as nobody reads it"), "{refused}");
+    assert!(refused.to_string().contains("once all readers have closed it"), "{refused}");
     drop(SqliteEngine::open(&path).unwrap());
     drop(reading);
     copies.owner = SqliteEngine::open_after_a_fault(&path).unwrap();
@@ -336,7 +341,7 @@ fn pages_that_were_moved_and_not_synced_are_not_relied_on_after_a_fault() {
 }
 
 #[test]
-fn what_cannot_be_opened_for_want_of_files_is_not_broken() {
+fn descriptor_exhaustion_is_a_transient_fault() {
     use rustix::io::Errno;
     let fault = |errno: Errno| io_fault(std::path::Path::new("copy.sqlite"), &errno.into());
     for errno in [Errno::MFILE, Errno::NFILE] {

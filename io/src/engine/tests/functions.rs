@@ -1,4 +1,4 @@
-//! The engine's own functions answer as SQLite's do, and none takes much longer than it may.
+//! The replacement SQL functions match SQLite's built-in ones and run in bounded time.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ const CALLS: [&str; 6] = [
     "unhex(?1, ?2)",
 ];
 
-/// What SQLite answers by itself, and with the functions of the engine.
+/// Two connections: one with SQLite's built-in functions and one with the replacements.
 fn both(encoding: &str) -> [Connection; 2] {
     memory::install().unwrap();
     let open = || {
@@ -30,7 +30,8 @@ fn both(encoding: &str) -> [Connection; 2] {
     [open(), ours]
 }
 
-/// Of few characters, so that they are found in each other; of several bytes, and halves of them.
+/// Texts over a small alphabet, so that matches are likely, with multi-byte and truncated
+/// characters.
 fn bytes() -> impl Strategy<Value = Vec<u8>> {
     let part = prop::sample::select(vec![
         &b"a"[..],
@@ -50,12 +51,12 @@ fn bytes() -> impl Strategy<Value = Vec<u8>> {
         b"\0",
     ]);
     let parts = prop::collection::vec(part, 0..8).prop_map(|parts| parts.concat());
-    // What goes on for longer than any character.
+    // Runs of continuation bytes that are longer than any valid character.
     let broken = prop::sample::select(vec![b'a', 0x80, 0x80, 0x81, 0xf0]);
     prop_oneof![4 => parts, 1 => prop::collection::vec(broken, 0..9)]
 }
 
-/// A value as SQL.
+/// A value as an SQL literal.
 fn value() -> impl Strategy<Value = String> {
     let hex = |bytes: Vec<u8>| -> String {
         format!("x'{}'", bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
@@ -73,14 +74,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(3000))]
 
     #[test]
-    fn the_engines_functions_answer_as_those_of_sqlite(
+    fn replacement_functions_match_sqlite(
         values in prop::array::uniform3(value()),
         encoding in prop::sample::select(vec!["UTF-8", "UTF-8", "UTF-16le"]),
     ) {
         let [first, second, third] = &values;
         let [theirs, ours] = both(encoding);
         for call in CALLS {
-            // The values are asked for again behind it: a call leaves them as they were.
+            // Also read the argument types afterwards, since a call must not change them.
             let sql = format!(
                 "SELECT quote(CAST({call} AS BLOB)) || typeof({call}) || typeof(?1) || typeof(?2)
                    FROM (SELECT {first} AS a, {second} AS b, {third} AS c)"
@@ -93,7 +94,7 @@ proptest! {
 }
 
 #[test]
-fn functions_in_the_schema_of_a_file_that_was_there_before_are_the_same() {
+fn replacement_functions_work_in_schema_expressions() {
     let mut copies = Copies::new();
     copies.run(&[
         "CREATE TABLE t(a TEXT CHECK (instr(a, '@') > 1),
@@ -105,7 +106,7 @@ fn functions_in_the_schema_of_a_file_that_was_there_before_are_the_same() {
     let row = [text("x@yx"), text("x at yx"), text("@")];
     assert_eq!(query(&copies.follower, "SELECT * FROM t"), [row]);
     assert_kind(&copies.refused(&["INSERT INTO t(a) VALUES('x')"]), SqlErrorKind::Constraint, "");
-    // Whoever else opens the file has only SQLite's own.
+    // Other programs that open the file use SQLite's built-in functions.
     let plain = Connection::open(copies.owner.path()).unwrap();
     let found = "SELECT count(*) FROM t WHERE rtrim(a, 'x') = 'x@y' AND instr(a, 'q') = 0";
     assert_eq!(plain.query_row(found, [], |row| row.get(0)), Ok(1));
@@ -114,9 +115,9 @@ fn functions_in_the_schema_of_a_file_that_was_there_before_are_the_same() {
     copies.finish();
 }
 
-/// SQLite's own take minutes for most of these, which take a second at the most.
+/// SQLite's built-in functions take minutes for most of these, the replacements at most a second.
 #[test]
-fn no_function_of_sql_runs_much_longer_than_a_transaction_may() {
+fn no_sql_function_greatly_exceeds_the_time_limit() {
     let mut copies = Copies::new();
     // The assertion below bounds the time. The default limit would fail on a loaded machine.
     let limit = Duration::from_millis(copies.limits.time_ms * 6);

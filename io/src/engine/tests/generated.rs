@@ -1,13 +1,13 @@
-//! Random schemas and statements end the same on three copies: the one that runs them, one that
-//! gets every entry, one that gets many at a time with restarts in between.
+//! Random schemas and statements must give identical content on three copies: one that executes
+//! them, one that applies each entry, and one that applies many at a time with restarts in between.
 //!
-//! `QUORATE_ENGINE_SEEDS` says how many seeds to run, `QUORATE_ENGINE_SEED` with which to begin.
+//! `QUORATE_ENGINE_SEEDS` sets the number of seeds, and `QUORATE_ENGINE_SEED` the first one.
 
 use std::fmt::Write as _;
 
 use super::*;
 
-/// A small generator of numbers, the same everywhere (splitmix64).
+/// A small, portable random number generator (splitmix64).
 struct Dice(u64);
 
 impl Dice {
@@ -32,7 +32,7 @@ impl Dice {
     }
 }
 
-/// Columns that every generated table has, whatever it is.
+/// The columns that every generated table has.
 const COLUMNS: [&str; 4] = ["k", "u", "n", "x"];
 
 struct World {
@@ -313,7 +313,7 @@ impl World {
                     11..=14 => self.computed_schema(),
                     _ => self.write(),
                 };
-                // SQLite takes some of these for a part of a name.
+                // SQLite treats some of these spaces as part of a name.
                 let spaces = ["", "", "", " ", "\n", "\u{a0}", "\t\u{3000}"];
                 let (before, behind) = (self.dice.pick(&spaces), self.dice.pick(&spaces));
                 Statement::new(format!("{before}{sql}{behind}"))
@@ -331,7 +331,7 @@ struct Seed {
     waiting: Vec<Effect>,
     index: u64,
     done: [usize; 2],
-    /// Interactive transactions that came to their end.
+    /// The number of interactive transactions that were finished.
     finished: usize,
 }
 
@@ -378,7 +378,8 @@ impl Seed {
         self.waiting.push(effect);
     }
 
-    /// All of them as steps of one interactive transaction; the others go on where one has failed.
+    /// Runs the transactions as steps of one interactive transaction, continuing after failed
+    /// steps.
     fn steps(&mut self, batch: &[Transaction], limits: &SqlLimits) -> Executed {
         self.owner.begin(limits).unwrap();
         for statements in batch {
@@ -445,7 +446,7 @@ fn run(seed: u64, batches: usize) -> [usize; 2] {
         } else if world.dice.one_in(5) {
             std::mem::swap(&mut copies.owner, &mut copies.follower);
         }
-        // What was dropped, or never came to be, is no longer written to.
+        // Stop writing to tables that were dropped or never created.
         let there = query(&copies.owner, "SELECT name FROM sqlite_schema WHERE type = 'table'");
         world.tables.retain(|table| there.contains(&vec![text(table)]));
         world.full_text = there.contains(&vec![text("ft")]);
@@ -460,7 +461,7 @@ fn run(seed: u64, batches: usize) -> [usize; 2] {
     }
     copies.catch_up(&mut world.dice);
     assert!(copies.dir.path().exists());
-    assert!(copies.finished > 0, "no interactive transaction came to its end");
+    assert!(copies.finished > 0, "no interactive transaction was finished");
     copies.done
 }
 
@@ -469,7 +470,7 @@ fn from_environment(name: &str, default: u64) -> u64 {
 }
 
 #[test]
-fn random_schemas_and_statements_end_the_same_on_three_copies() {
+fn random_workloads_keep_three_copies_identical() {
     let first = from_environment("QUORATE_ENGINE_SEED", 1);
     let count = from_environment("QUORATE_ENGINE_SEEDS", 12);
     let mut done = [0; 2];
@@ -480,5 +481,5 @@ fn random_schemas_and_statements_end_the_same_on_three_copies() {
         done[1] += failed;
     }
     println!("{} transactions done, {} refused", done[0], done[1]);
-    assert!(done[0] > done[1] / 2, "hardly anything works: {done:?}");
+    assert!(done[0] > done[1] / 2, "too few transactions succeeded: {done:?}");
 }

@@ -1,4 +1,4 @@
-//! Interactive transactions: what holds for a batch holds over several steps.
+//! Interactive transactions keep the guarantees of a batch across several steps.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ impl Copies {
         self.owner.step(&transaction(statements)).unwrap()
     }
 
-    /// A step that must work.
+    /// Runs a step that must succeed.
     #[track_caller]
     fn step(&mut self, statements: &[&str]) -> Vec<Rows> {
         let Stepped { rows, error, lost } = self.try_step(statements);
@@ -24,15 +24,15 @@ impl Copies {
         rows
     }
 
-    /// A step of one statement that must fail, and leave what was before it.
+    /// Runs one statement that must fail without ending the transaction.
     #[track_caller]
     fn fails(&mut self, statement: &str) -> SqlError {
         let Stepped { rows, error, lost } = self.try_step(&[statement]);
         assert_eq!((rows.len(), lost), (0, false), "{statement}");
-        error.expect("it works")
+        error.expect("the statement should fail")
     }
 
-    /// The end, as an entry if anything was changed; both copies are the same then.
+    /// Finishes the transaction, replicates any changes, and checks that both copies are equal.
     #[track_caller]
     fn end(&mut self) -> Outcome {
         let Executed { mut outcomes, effects } = self.owner.finish().unwrap();
@@ -44,7 +44,7 @@ impl Copies {
 }
 
 #[test]
-fn full_text_indexes_and_sequences_follow_over_several_steps() {
+fn fts_indexes_and_sequences_replicate_across_steps() {
     let mut copies = Copies::new();
     copies.begin();
     copies.step(&["CREATE VIRTUAL TABLE ft USING fts5(x)"]);
@@ -68,7 +68,7 @@ fn full_text_indexes_and_sequences_follow_over_several_steps() {
 }
 
 #[test]
-fn a_full_text_index_whose_drop_failed_goes_on_to_be_captured() {
+fn fts_index_is_still_captured_after_a_rolled_back_drop() {
     let mut copies = Copies::new();
     copies.run(&["CREATE VIRTUAL TABLE ft USING fts5(x)", "CREATE TABLE t(x UNIQUE)"]);
     copies.begin();
@@ -85,7 +85,7 @@ fn a_full_text_index_whose_drop_failed_goes_on_to_be_captured() {
 }
 
 #[test]
-fn rows_before_and_after_a_change_of_the_schema_are_captured() {
+fn rows_before_and_after_a_schema_change_are_captured() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(k TEXT PRIMARY KEY, x)"]);
     copies.begin();
@@ -102,7 +102,7 @@ fn rows_before_and_after_a_change_of_the_schema_are_captured() {
 }
 
 #[test]
-fn a_deferred_foreign_key_fails_at_the_end_and_nothing_is_left() {
+fn deferred_foreign_key_violation_rolls_back_at_finish() {
     let mut copies = Copies::new();
     copies.run(&[
         "CREATE TABLE p(k INTEGER PRIMARY KEY)",
@@ -113,14 +113,14 @@ fn a_deferred_foreign_key_fails_at_the_end_and_nothing_is_left() {
     copies.step(&["SELECT 1", "INSERT INTO c VALUES(1)"]);
     let error = copies.end().unwrap_err();
     assert_kind(&error, SqlErrorKind::Constraint, "FOREIGN KEY");
-    assert_eq!(error.statement, 2, "behind the last that ran");
+    assert_eq!(error.statement, 2, "the index after the last statement");
     assert_eq!(copies.owner.content_hash().unwrap(), before);
-    // One that is mended before the end is none.
+    // A violation that is repaired before the finish is not an error.
     copies.begin();
     copies.step(&["INSERT INTO c VALUES(1)"]);
     copies.step(&["INSERT INTO p VALUES(1)"]);
     copies.end().unwrap();
-    // The pragma holds until the end of the transaction, over its steps, and no longer.
+    // The pragma lasts across steps until the transaction ends.
     copies.run(&["CREATE TABLE i(p REFERENCES p)"]);
     copies.begin();
     copies.step(&["PRAGMA defer_foreign_keys = ON"]);
@@ -134,7 +134,7 @@ fn a_deferred_foreign_key_fails_at_the_end_and_nothing_is_left() {
 }
 
 #[test]
-fn what_sqlite_undoes_as_a_whole_is_lost() {
+fn sqlite_rollback_ends_the_transaction() {
     let mut copies = Copies::new();
     copies.run(&[
         "CREATE TABLE t(k INTEGER PRIMARY KEY)",
@@ -164,7 +164,7 @@ fn what_sqlite_undoes_as_a_whole_is_lost() {
 }
 
 #[test]
-fn foreign_keys_are_enforced_or_not_from_a_step_on_and_taken_back_with_it() {
+fn foreign_keys_pragma_applies_immediately_and_is_rolled_back() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE p(k INTEGER PRIMARY KEY)", "CREATE TABLE c(p REFERENCES p)"]);
     copies.begin();
@@ -183,7 +183,7 @@ fn foreign_keys_are_enforced_or_not_from_a_step_on_and_taken_back_with_it() {
 }
 
 #[test]
-fn what_begins_or_ends_a_transaction_is_refused_within_one_too() {
+fn transaction_control_statements_are_rejected() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)"]);
     copies.begin();
@@ -209,7 +209,7 @@ fn what_begins_or_ends_a_transaction_is_refused_within_one_too() {
 }
 
 #[test]
-fn an_update_to_what_is_there_changes_nothing_and_is_no_entry() {
+fn no_op_update_produces_no_entry() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
     let entries = copies.log.len();
@@ -218,7 +218,7 @@ fn an_update_to_what_is_there_changes_nothing_and_is_no_entry() {
     copies.end().unwrap();
     assert_eq!(copies.outcome(&["UPDATE t SET a = 1"]).unwrap()[0].affected, 1);
     assert_eq!(copies.log.len(), entries);
-    // Behind it tables are numbered as ever.
+    // A no-op update does not disturb the numbering of later tables.
     copies.run(&[
         "CREATE TABLE u(a)",
         "UPDATE t SET a = 1",
@@ -229,7 +229,7 @@ fn an_update_to_what_is_there_changes_nothing_and_is_no_entry() {
 }
 
 #[test]
-fn the_time_of_all_steps_together_is_bounded_and_so_is_what_lies_between() {
+fn time_limit_covers_all_steps_and_the_gaps_between_them() {
     const ENDLESS: &str =
         "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
     let mut copies = Copies::new();
@@ -246,7 +246,7 @@ fn the_time_of_all_steps_together_is_bounded_and_so_is_what_lies_between() {
     std::thread::sleep(Duration::from_millis(210));
     assert_kind(&copies.fails("INSERT INTO t VALUES(2)"), SqlErrorKind::Timeout, "longer than");
     copies.owner.rollback().unwrap();
-    // A write that is interrupted takes everything with it.
+    // An interrupted write may roll back the whole transaction.
     copies.begin();
     let stepped = copies.try_step(&[&format!("INSERT INTO t {ENDLESS}")]);
     assert_kind(&stepped.error.unwrap(), SqlErrorKind::Timeout, "longer than");
@@ -260,7 +260,7 @@ fn the_time_of_all_steps_together_is_bounded_and_so_is_what_lies_between() {
 }
 
 #[test]
-fn the_memory_of_all_steps_together_is_bounded_and_what_is_given_back_counts_no_more() {
+fn memory_limit_covers_net_allocation_of_all_steps() {
     let mut copies = Copies::new();
     copies.limits.memory_bytes = 24_000_000;
     copies.run(&["CREATE TABLE t(a)"]);
@@ -273,7 +273,7 @@ fn the_memory_of_all_steps_together_is_bounded_and_what_is_given_back_counts_no_
     copies.end().unwrap();
     copies.finish();
 
-    // What stays taken from call to call counts in each.
+    // Memory that stays allocated between calls counts against each of them.
     let conn = rusqlite::Connection::open_in_memory().unwrap();
     conn.execute_batch("CREATE TABLE t(a)").unwrap();
     let mut allowance = Allowance::new(20_000_000);
@@ -281,7 +281,7 @@ fn the_memory_of_all_steps_together_is_bounded_and_what_is_given_back_counts_no_
         allowance.limited(|| conn.execute("INSERT INTO t VALUES(zeroblob(6000000))", [])).is_ok()
     };
     let fit = (0..10).take_while(|_| insert()).count();
-    assert!((1..4).contains(&fit), "{fit} of them fit, each alone would");
+    assert!((1..4).contains(&fit), "{fit} inserts fit, although each would fit on its own");
     let deleted = allowance.unlimited(|| conn.execute_batch("DELETE FROM t; VACUUM"));
     assert_eq!(deleted, Ok(()));
     let again = allowance.limited(|| conn.execute("INSERT INTO t VALUES(zeroblob(6000000))", []));
@@ -289,7 +289,7 @@ fn the_memory_of_all_steps_together_is_bounded_and_what_is_given_back_counts_no_
 }
 
 #[test]
-fn who_reads_beside_an_open_transaction_sees_nothing_of_it_and_never_waits() {
+fn readers_are_isolated_from_an_open_transaction_and_never_wait() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
     copies.begin();
@@ -304,7 +304,7 @@ fn who_reads_beside_an_open_transaction_sees_nothing_of_it_and_never_waits() {
 }
 
 #[test]
-fn savepoints_are_undone_and_released_one_within_the_other() {
+fn nested_savepoints_roll_back_and_release() {
     let mut copies = Copies::new();
     copies.run(&[
         "CREATE TABLE t(k INTEGER PRIMARY KEY AUTOINCREMENT, x)",

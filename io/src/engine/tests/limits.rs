@@ -1,4 +1,4 @@
-//! Time, memory, results, effects and lengths are bounded, and what is too much is named.
+//! Limits on time, memory, results, effects and lengths, and the errors that report them.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ fn limited(change: impl FnOnce(&mut SqlLimits)) -> Copies {
 }
 
 #[test]
-fn a_statement_that_runs_too_long_is_stopped_and_undone_alone() {
+fn slow_statement_is_interrupted_and_rolled_back_alone() {
     let mut copies = limited(|limits| limits.time_ms = 100);
     let start = Instant::now();
     assert_kind(&copies.refused(&[ENDLESS]), SqlErrorKind::Timeout, "longer than");
@@ -32,16 +32,17 @@ fn a_statement_that_runs_too_long_is_stopped_and_undone_alone() {
         transaction(&["INSERT INTO t VALUES(4)"]),
     ]);
     assert!(start.elapsed() < Duration::from_secs(5));
-    assert_eq!(outcomes.len(), 2, "what follows the offender is left for the next call");
+    assert_eq!(outcomes.len(), 2, "later transactions are deferred to the next call");
     assert!(outcomes[0].is_ok());
     assert_kind(outcomes[1].as_ref().unwrap_err(), SqlErrorKind::Timeout, "longer than");
     assert_eq!(query(&copies.owner, "SELECT a FROM t"), [[int(1)], [int(2)]]);
     copies.finish();
 }
 
-/// One that spends its time in a single step, as `count(*)` of a large table does, is asked nothing.
+/// The progress handler does not run during a single long instruction, such as `count(*)` on a
+/// large table.
 #[test]
-fn a_statement_that_is_never_asked_whether_to_go_on_is_interrupted() {
+fn watchdog_interrupts_without_the_progress_handler() {
     let mut conn = rusqlite::Connection::open_in_memory().unwrap();
     let watch = Watch::over(&mut conn).unwrap();
     conn.progress_handler(0, None::<fn() -> bool>).unwrap();
@@ -49,7 +50,7 @@ fn a_statement_that_is_never_asked_whether_to_go_on_is_interrupted() {
                 SELECT count(*) FROM n";
     let count = |upto: i64| conn.query_row(some, [upto], |row| row.get::<_, i64>(0));
     watch.begin(10);
-    let error = count(300_000_000).expect_err("it was not stopped");
+    let error = count(300_000_000).expect_err("the statement was not interrupted");
     assert_eq!(error.sqlite_error_code(), Some(rusqlite::ErrorCode::OperationInterrupted));
     watch.end();
     for _ in 0..3 {
@@ -60,7 +61,7 @@ fn a_statement_that_is_never_asked_whether_to_go_on_is_interrupted() {
 }
 
 #[test]
-fn many_short_statements_that_take_too_long_together_are_stopped() {
+fn time_limit_covers_many_short_statements() {
     let mut copies = limited(|limits| limits.time_ms = 30);
     let sql =
         "SELECT count(*) FROM (WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n
@@ -71,12 +72,12 @@ fn many_short_statements_that_take_too_long_together_are_stopped() {
 }
 
 #[test]
-fn quick_transactions_do_not_wait_for_slow_ones_behind_them() {
+fn batch_ends_at_its_time_limit() {
     let mut copies = limited(|limits| limits.batch_ms = 20);
     let slow = "INSERT INTO t SELECT max(i) FROM (WITH RECURSIVE n(i) AS
         (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 1000000) SELECT i FROM n)";
     let batch = [transaction(&[slow]), transaction(&[slow]), transaction(&[slow])];
-    assert_eq!(copies.batch(&batch).len(), 1, "the others are for the next call");
+    assert_eq!(copies.batch(&batch).len(), 1, "the others are deferred to the next call");
     copies.finish();
 }
 
@@ -106,25 +107,26 @@ fn memory_is_bounded_and_freed() {
     copies.finish();
 }
 
-/// Each that is compiled behind another takes a part of the stack: a reader could end one node after the other.
+/// Compiling each further statement uses more stack, so a read-only client could crash one node
+/// after another.
 #[test]
-fn a_text_of_very_many_statements_is_refused() {
+fn text_with_many_statements_is_rejected() {
     let mut copies = limited(|_| {});
     let many = "SELECT 1;".repeat(300_000);
-    assert_kind(&copies.refused(&[&many]), SqlErrorKind::Statement, "second statement");
+    assert_kind(&copies.refused(&[&many]), SqlErrorKind::Statement, "more than one statement");
     let mut reader = copies.owner.reader().unwrap();
     for sql in [many.clone(), format!("DESCRIBE {many}")] {
         let (_, outcome) = reader.query(&transaction(&[&sql]), &copies.limits).unwrap();
-        assert_kind(&outcome.unwrap_err(), SqlErrorKind::Statement, "second statement");
+        assert_kind(&outcome.unwrap_err(), SqlErrorKind::Statement, "more than one statement");
     }
     copies.run(&[&format!("SELECT 1{}", ";".repeat(1_000_000))]);
     copies.finish();
 }
 
 #[test]
-fn a_text_for_which_no_memory_is_left_is_an_error() {
+fn text_result_near_the_memory_limit_is_an_error() {
     let mut copies = limited(|limits| limits.memory_bytes = 40_000_000);
-    // There is room for the text, and not for a second one with a NUL behind it.
+    // The text fits in the limit, but a NUL-terminated duplicate of it does not.
     let sql = "SELECT upper(hex(randomblob(7000000)))";
     assert_kind(&copies.refused(&[sql]), SqlErrorKind::TooLarge, "results");
     copies.run(&["SELECT 1"]);
@@ -136,7 +138,7 @@ fn a_text_for_which_no_memory_is_left_is_an_error() {
 }
 
 #[test]
-fn a_result_that_is_too_large_is_refused() {
+fn oversized_result_is_rejected() {
     let mut copies = limited(|limits| limits.result_bytes = 10_000);
     let rows = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 1000) SELECT i FROM n";
     assert_kind(&copies.refused(&[rows]), SqlErrorKind::TooLarge, "10000 bytes");
@@ -147,7 +149,7 @@ fn a_result_that_is_too_large_is_refused() {
 }
 
 #[test]
-fn effects_that_fit_alone_wait_for_the_next_call_and_others_are_refused() {
+fn full_batch_defers_and_oversized_effects_are_rejected() {
     let mut copies = limited(|limits| limits.effect_bytes = 10_000);
     let put = |bytes: usize| transaction(&[&format!("INSERT INTO t VALUES(zeroblob({bytes}))")]);
     let batch = [put(4_000), put(4_000), put(4_000), put(100)];
@@ -167,7 +169,7 @@ fn effects_that_fit_alone_wait_for_the_next_call_and_others_are_refused() {
 }
 
 #[test]
-fn a_statement_that_changes_far_too_much_is_stopped_early() {
+fn statement_with_oversized_effects_is_stopped_early() {
     let mut copies = limited(|limits| limits.effect_bytes = 100_000);
     let start = Instant::now();
     let error = copies.refused(&["INSERT INTO t WITH RECURSIVE n(i) AS
@@ -178,7 +180,7 @@ fn a_statement_that_changes_far_too_much_is_stopped_early() {
 }
 
 #[test]
-fn a_parameter_of_100_mb_is_named_in_the_error() {
+fn oversized_parameter_is_named_in_the_error() {
     let mut copies = limited(|_| {});
     let statement = Statement {
         sql: "INSERT INTO t VALUES(:photo)".into(),
@@ -197,7 +199,7 @@ fn a_parameter_of_100_mb_is_named_in_the_error() {
 }
 
 #[test]
-fn a_row_that_grew_beyond_an_entry_can_still_be_read_changed_and_deleted() {
+fn row_larger_than_an_entry_can_be_updated_and_deleted() {
     let mut copies = limited(|limits| limits.effect_bytes = 100_000);
     copies.run(&[
         "CREATE TABLE wide(id INTEGER PRIMARY KEY, a, b, c)",
@@ -210,14 +212,15 @@ fn a_row_that_grew_beyond_an_entry_can_still_be_read_changed_and_deleted() {
     copies.finish();
 }
 
-/// A row with words of its own and some that many have.
+/// An insert with both rare and common words.
 fn words(n: u32) -> String {
     let words: Vec<String> =
         (0..40).map(|i| format!("w{} c{}", (n * 40 + i) * 7919 % 9973, i)).collect();
     format!("INSERT INTO ft VALUES('{}')", words.join(" "))
 }
 
-/// Runs a transaction as a shard does: until it is answered. How often the index was merged before.
+/// Retries a transaction until it has an outcome, as a shard does. Also returns the number of merge
+/// steps that preceded it.
 fn answered(copies: &mut Copies, statements: &[&str]) -> (Outcome, u32) {
     let batch = [transaction(statements)];
     for merged in 0..30 {
@@ -229,7 +232,7 @@ fn answered(copies: &mut Copies, statements: &[&str]) -> (Outcome, u32) {
 }
 
 #[test]
-fn a_full_text_index_that_has_grown_takes_rows_as_before() {
+fn large_fts_index_keeps_accepting_rows() {
     let mut copies = limited(|limits| limits.effect_bytes = 100_000);
     copies.run(&["CREATE VIRTUAL TABLE ft USING fts5(body)"]);
     let mut merged = 0;
@@ -242,8 +245,9 @@ fn a_full_text_index_that_has_grown_takes_rows_as_before() {
             copies.swap();
         }
     }
-    assert!(merged > 0, "the index never had to be merged apart");
-    // These fit by themselves, but not with what merging they would set off, whatever was merged before.
+    assert!(merged > 0, "no separate merge was ever needed");
+    // These rows fit on their own, but not with the merges that they trigger, even after earlier
+    // merging.
     for n in 0..40 {
         let rows: Vec<String> = (0..100).map(|row| words(700 + n * 100 + row)).collect();
         let rows: Vec<&str> = rows.iter().map(String::as_str).collect();
@@ -260,7 +264,7 @@ fn a_full_text_index_that_has_grown_takes_rows_as_before() {
 }
 
 #[test]
-fn interactive_transactions_find_a_full_text_index_merged_after_one_was_too_large() {
+fn fts_index_is_merged_before_retrying_an_interactive_transaction() {
     let mut copies = limited(|limits| limits.effect_bytes = 100_000);
     copies.run(&["CREATE VIRTUAL TABLE ft USING fts5(body)"]);
     let mut refused = 0;
@@ -281,12 +285,12 @@ fn interactive_transactions_find_a_full_text_index_merged_after_one_was_too_larg
         let Executed { effects, .. } = copies.owner.finish().unwrap();
         copies.enter(effects);
     }
-    assert!(refused > 0, "the index never had to be merged apart");
+    assert!(refused > 0, "no separate merge was ever needed");
     copies.finish();
 }
 
 #[test]
-fn a_full_text_index_that_was_too_large_can_be_dropped_or_renamed() {
+fn fts_index_with_a_pending_merge_can_be_dropped_or_renamed() {
     for change in ["DROP TABLE ft", "ALTER TABLE ft RENAME TO gt"] {
         let mut copies = limited(|limits| limits.effect_bytes = 100_000);
         copies.run(&["CREATE VIRTUAL TABLE ft USING fts5(body)"]);
@@ -302,14 +306,14 @@ fn a_full_text_index_that_was_too_large_can_be_dropped_or_renamed() {
             copies.enter(effects);
             true
         };
-        assert!((0..700).any(|n| !step(&words(n))), "it never was");
+        assert!((0..700).any(|n| !step(&words(n))), "no write was ever too large");
         assert!(step(change));
         copies.finish();
     }
 }
 
 #[test]
-fn large_statements_do_not_pile_up() {
+fn large_statements_do_not_accumulate_in_the_cache() {
     let mut copies = limited(|_| {});
     for n in 0..40 {
         let sql = format!("SELECT '{}', {n}", "x".repeat(1_000_000));
@@ -320,13 +324,13 @@ fn large_statements_do_not_pile_up() {
 }
 
 #[test]
-fn a_copy_at_rest_gives_back_the_pages_that_it_keeps_in_memory() {
+fn idle_copy_releases_its_page_cache() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)"]);
     for _ in 0..4 {
         copies.run(&["INSERT INTO t VALUES (randomblob(2900000))"]);
     }
-    // It can only be had from what is given back: whoever takes more than the limit is refused.
+    // The query exceeds the limit unless released memory is credited to the budget first.
     let taken = |engine: &mut SqliteEngine, at_rest: bool| {
         memory::limited(1 << 20, || {
             if at_rest {
@@ -339,15 +343,15 @@ fn a_copy_at_rest_gives_back_the_pages_that_it_keeps_in_memory() {
     assert!(taken(&mut copies.owner, false).is_err());
     assert_eq!(taken(&mut copies.owner, true), Ok(8_000_000));
     let wal = open::with_suffix(copies.owner.path(), "-wal");
-    assert_eq!(wal.metadata().unwrap().len(), 0, "nor does it keep room on the disk");
+    assert_eq!(wal.metadata().unwrap().len(), 0, "the WAL is truncated too");
     copies.run(&["INSERT INTO t VALUES (2)"]);
     copies.finish();
 }
 
 #[test]
-fn results_count_with_their_columns_and_as_they_are_sent() {
+fn result_size_counts_column_names_and_encoded_text() {
     let mut copies = limited(|limits| limits.result_bytes = 100_000);
-    // What is not UTF-8 is sent as U+FFFD, three bytes for one.
+    // Each invalid byte becomes U+FFFD, which takes three bytes.
     let latin = |length: usize| format!("SELECT CAST(x'{}' AS TEXT) AS v", "e0".repeat(length));
     assert!(copies.batch(&[transaction(&[&latin(30_000)])])[0].is_ok());
     let refused = copies.refused(&[&latin(40_000)]);

@@ -1,4 +1,4 @@
-//! What the engine promises, on real files.
+//! Tests of the SQLite engine on real files.
 
 mod apply;
 mod caretaker;
@@ -46,7 +46,8 @@ fn text(value: &str) -> Value {
     Value::Text(value.to_owned())
 }
 
-/// Three copies: one executes, one gets every entry as it comes, one gets all at the end.
+/// An owner that executes and a follower that applies each entry. A third copy applies the whole
+/// log at the end.
 struct Copies {
     dir: TempDir,
     owner: SqliteEngine,
@@ -70,7 +71,7 @@ impl Copies {
         outcomes
     }
 
-    /// What the owner has open becomes an entry, if it has changed anything.
+    /// Commits the owner's open transaction and applies it to the follower, if it has effects.
     fn enter(&mut self, effects: Bytes) {
         if effects.is_empty() {
             return;
@@ -82,14 +83,14 @@ impl Copies {
         self.log.push(effect);
     }
 
-    /// One transaction as one entry.
+    /// Runs one transaction as one entry.
     fn outcome(&mut self, statements: &[&str]) -> Outcome {
         let mut outcomes = self.batch(&[transaction(statements)]);
         assert_eq!(outcomes.len(), 1);
         outcomes.remove(0)
     }
 
-    /// One transaction that must succeed, and leave both copies the same.
+    /// Runs a transaction that must succeed, and checks that both copies are equal.
     #[track_caller]
     fn run(&mut self, statements: &[&str]) -> Vec<Rows> {
         let rows =
@@ -98,15 +99,15 @@ impl Copies {
         rows
     }
 
-    /// One transaction that must fail, and leave nothing behind.
+    /// Runs a transaction that must fail without changing anything.
     #[track_caller]
     fn refused(&mut self, statements: &[&str]) -> SqlError {
         let before = self.owner.content_hash().unwrap();
-        let error = self.outcome(statements).expect_err("it was not refused");
+        let error = self.outcome(statements).expect_err("the transaction should fail");
         assert_eq!(
             self.owner.content_hash().unwrap(),
             before,
-            "something is left of {statements:?}"
+            "the failed transaction changed the content: {statements:?}"
         );
         error
     }
@@ -116,12 +117,12 @@ impl Copies {
         assert_eq!(self.owner.content_hash().unwrap(), self.follower.content_hash().unwrap());
     }
 
-    /// The two change places.
+    /// Swaps the roles of owner and follower.
     fn swap(&mut self) {
         std::mem::swap(&mut self.owner, &mut self.follower);
     }
 
-    /// A third copy that gets all entries at once ends the same.
+    /// Replays the whole log into a third copy, and checks that all three are equal and intact.
     #[track_caller]
     fn finish(mut self) {
         self.assert_same();
@@ -161,7 +162,7 @@ fn dump(copy: &SqliteEngine) -> Vec<String> {
     lines
 }
 
-/// What a reader of the copy gets.
+/// Runs a query on a new reader of the copy.
 #[track_caller]
 fn query(copy: &SqliteEngine, sql: &str) -> Vec<Vec<Value>> {
     let mut reader = copy.reader().unwrap();
@@ -172,5 +173,5 @@ fn query(copy: &SqliteEngine, sql: &str) -> Vec<Vec<Value>> {
 #[track_caller]
 fn assert_kind(error: &SqlError, kind: SqlErrorKind, says: &str) {
     assert_eq!(error.kind, kind, "{error}");
-    assert!(error.message.contains(says), "{:?} does not say {says:?}", error.message);
+    assert!(error.message.contains(says), "{:?} does not contain {says:?}", error.message);
 }

@@ -1,4 +1,4 @@
-//! Holding the database file of a copy still while its writer goes on.
+//! Freezing a copy's database file while its writer continues.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,14 +11,14 @@ use super::{Copies, at, transaction};
 
 const ACCOUNTS: u64 = 500;
 
-/// Moves something from one account to another, counts that, and commits it as entry `index`.
+/// Transfers between two accounts, records `index`, and commits as that entry.
 fn transfer(engine: &mut SqliteEngine, index: u64) {
     let (from, to) = (index * 7919 % ACCOUNTS, index * 104_729 % ACCOUNTS);
     let sql = [
         format!("UPDATE a SET v = v - 1 WHERE k = {from}"),
         format!("UPDATE a SET v = v + 1 WHERE k = {to}"),
         format!("UPDATE n SET i = {index}"),
-        // Pages come and go.
+        // Allocate and free pages.
         format!("INSERT INTO more VALUES({index}, randomblob(9000))"),
         format!("DELETE FROM more WHERE k < {index} - 20"),
     ];
@@ -52,7 +52,7 @@ fn whole(pinned: &Pinned) -> Vec<u8> {
 }
 
 #[test]
-fn a_held_file_stays_what_it_was_at_one_position_while_its_writer_goes_on() {
+fn pinned_file_stays_at_one_position_during_writes() {
     let dir = tempfile::TempDir::new().unwrap();
     let path = dir.path().join("copy.db");
     let mut engine = accounts(&path);
@@ -64,7 +64,7 @@ fn a_held_file_stays_what_it_was_at_one_position_while_its_writer_goes_on() {
             while !stop.load(Ordering::Relaxed) {
                 index += 1;
                 transfer(engine, index);
-                // Checkpoints are part of it.
+                // Include checkpoints.
                 if index.is_multiple_of(10) {
                     engine.sync().unwrap();
                 }
@@ -77,7 +77,7 @@ fn a_held_file_stays_what_it_was_at_one_position_while_its_writer_goes_on() {
             held += 1;
             let first = whole(&pinned);
             std::thread::sleep(std::time::Duration::from_millis(20));
-            assert!(first == whole(&pinned), "the file has changed while it was held");
+            assert!(first == whole(&pinned), "the file changed while it was pinned");
             std::fs::write(&target, first).unwrap();
             let given = SqliteEngine::open(&target).unwrap();
             assert_eq!(given.position(), pinned.position());
@@ -96,15 +96,15 @@ fn a_held_file_stays_what_it_was_at_one_position_while_its_writer_goes_on() {
         }
         stop.store(true, Ordering::Relaxed);
         let last = writer.join().unwrap();
-        assert!(held >= 5, "a writer with pauses lets itself be held: {held} of 15");
-        assert!(last > 20, "it wrote meanwhile: {last}");
+        assert!(held >= 5, "too few pins succeeded: {held} of 15");
+        assert!(last > 20, "too few concurrent writes: {last}");
     });
-    // Nothing of it holds the engine up afterwards.
+    // The engine is not blocked afterwards.
     engine.sync().unwrap();
 }
 
 #[test]
-fn a_file_that_older_readers_keep_behind_is_not_held() {
+fn file_cannot_be_pinned_while_an_older_reader_is_open() {
     let mut copies = Copies::new();
     copies.outcome(&["CREATE TABLE t(a)"]).unwrap();
     let path = copies.owner.path().to_owned();
@@ -114,7 +114,7 @@ fn a_file_that_older_readers_keep_behind_is_not_held() {
     let behind = Pinned::open(&path).unwrap();
     assert!(behind.is_none(), "the view reads an older state");
     drop(view);
-    let pinned = Pinned::open(&path).unwrap().expect("nobody else reads");
+    let pinned = Pinned::open(&path).unwrap().expect("no other reader is open");
     assert_eq!(pinned.position(), at(2));
     let before = pinned.wal_bytes().unwrap();
     copies.outcome(&["INSERT INTO t VALUES(2)"]).unwrap();

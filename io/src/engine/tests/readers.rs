@@ -1,9 +1,9 @@
-//! Readers see what is committed, one state at a time, and change nothing.
+//! Readers see one committed state at a time and cannot write.
 
 use super::*;
 
 #[test]
-fn a_reader_never_sees_an_open_batch() {
+fn reader_never_sees_an_open_batch() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
     let mut reader = copies.owner.reader().unwrap();
@@ -20,7 +20,7 @@ fn a_reader_never_sees_an_open_batch() {
 }
 
 #[test]
-fn a_reader_reads_one_state_while_others_are_written() {
+fn reader_sees_a_consistent_state_during_writes() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(0), (0)"]);
     let mut reader = copies.owner.reader().unwrap();
@@ -46,7 +46,7 @@ fn a_reader_reads_one_state_while_others_are_written() {
 }
 
 #[test]
-fn a_reader_tells_whether_foreign_keys_are_enforced() {
+fn reader_reports_the_foreign_keys_setting() {
     let mut copies = Copies::new();
     let ask = transaction(&["PRAGMA foreign_keys"]);
     let mut readers = [copies.owner.reader().unwrap(), copies.follower.reader().unwrap()];
@@ -61,7 +61,7 @@ fn a_reader_tells_whether_foreign_keys_are_enforced() {
 }
 
 #[test]
-fn a_reader_refuses_to_write() {
+fn reader_rejects_writes() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)", "CREATE INDEX i ON t(a)"]);
     let mut reader = copies.owner.reader().unwrap();
@@ -79,7 +79,7 @@ fn a_reader_refuses_to_write() {
     ] {
         let (_, outcome) = reader.query(&transaction(&["SELECT 1", sql]), &copies.limits).unwrap();
         let error = outcome.unwrap_err();
-        assert_kind(&error, SqlErrorKind::ReadOnly, "only reading");
+        assert_kind(&error, SqlErrorKind::ReadOnly, "this request is read-only");
         assert_eq!(error.statement, 1);
     }
     for sql in [
@@ -96,7 +96,7 @@ fn a_reader_refuses_to_write() {
 }
 
 #[test]
-fn a_reader_goes_on_after_an_error() {
+fn reader_is_usable_after_an_error() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)"]);
     let mut reader = copies.owner.reader().unwrap();
@@ -111,11 +111,11 @@ fn a_reader_goes_on_after_an_error() {
 }
 
 #[test]
-fn a_view_is_hashed_as_it_was_while_the_writer_goes_on() {
+fn view_hash_is_unaffected_by_later_writes() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1)"]);
     let before = copies.owner.content_hash().unwrap();
-    // Open, not committed: not part of it.
+    // An uncommitted batch is not part of the view.
     let open = copies.owner.execute(&[transaction(&["INSERT INTO t VALUES(2)"])], &copies.limits);
     assert!(!open.unwrap().effects.is_empty());
     let view = copies.owner.view(HashScope::Full).unwrap();
@@ -133,7 +133,7 @@ fn a_view_is_hashed_as_it_was_while_the_writer_goes_on() {
 }
 
 #[test]
-fn hashing_that_nobody_waits_for_any_more_is_stopped() {
+fn dropping_a_hash_task_stops_it() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)"]);
     let fill = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 60000) \
@@ -145,7 +145,7 @@ fn hashing_that_nobody_waits_for_any_more_is_stopped() {
         to.send(hash).unwrap();
     });
     drop(hashing.unwrap());
-    // Ended one way or the other, and within the drop.
-    let ended = from.try_recv().expect("it has ended");
+    // The task was cancelled or completed before the drop returned.
+    let ended = from.try_recv().expect("the task has ended");
     assert!(ended.is_err() || ended == copies.owner.content_hash(), "{ended:?}");
 }

@@ -1,4 +1,4 @@
-//! What cannot be replicated is refused by name, and leaves nothing.
+//! Statements that cannot be replicated are rejected with a specific error and change nothing.
 
 use rusqlite::Connection;
 
@@ -34,14 +34,14 @@ fn transaction_control_inside_a_transaction_is_refused() {
         "SAVEPOINT _quorate",
         " begin ;",
     ] {
-        unsupported(&mut copies, sql, "is one transaction");
+        unsupported(&mut copies, sql, "already form one transaction");
     }
     copies.finish();
 }
 
-/// What libraries ask of every new connection.
+/// Client libraries run these on every new connection.
 #[test]
-fn pragmas_that_tell_how_a_connection_is_are_answered() {
+fn connection_setting_pragmas_can_be_read() {
     let mut copies = table();
     let mut reader = copies.owner.reader().unwrap();
     for pragma in ["read_uncommitted", "secure_delete", "temp_store", "trusted_schema"] {
@@ -56,7 +56,7 @@ fn pragmas_that_tell_how_a_connection_is_are_answered() {
 }
 
 #[test]
-fn our_own_statements_are_refused_to_others_even_when_they_are_kept_compiled() {
+fn cached_internal_statements_are_rejected_for_clients() {
     let mut copies = table();
     copies.run(&["INSERT INTO t VALUES(1)"]);
     for sql in super::super::open::OWN {
@@ -78,7 +78,7 @@ fn vacuum_attach_and_detach_are_refused() {
 }
 
 #[test]
-fn optimizing_within_a_query_is_refused() {
+fn pragma_optimize_in_a_query_is_refused() {
     let mut copies = table();
     copies.run(&["CREATE INDEX by_a ON t(a)", "INSERT INTO t VALUES(1)"]);
     for sql in [
@@ -93,7 +93,7 @@ fn optimizing_within_a_query_is_refused() {
 }
 
 #[test]
-fn pragmas_that_change_the_file_or_a_connection_are_refused_and_others_answered() {
+fn unreplicable_pragmas_are_refused_and_others_work() {
     let mut copies = table();
     for pragma in [
         "journal_mode = DELETE",
@@ -127,7 +127,7 @@ fn pragmas_that_change_the_file_or_a_connection_are_refused_and_others_answered(
 }
 
 #[test]
-fn temporary_things_are_refused() {
+fn temporary_objects_are_refused() {
     let mut copies = table();
     for sql in [
         "CREATE TEMP TABLE x(a)",
@@ -143,7 +143,7 @@ fn temporary_things_are_refused() {
 }
 
 #[test]
-fn other_virtual_tables_and_loading_code_are_refused() {
+fn unsupported_virtual_tables_and_extensions_are_refused() {
     let mut copies = table();
     unsupported(&mut copies, "CREATE VIRTUAL TABLE x USING fts4(a)", "fts4");
     unsupported(&mut copies, "CREATE VIRTUAL TABLE x USING dbstat", "dbstat");
@@ -153,7 +153,7 @@ fn other_virtual_tables_and_loading_code_are_refused() {
 }
 
 #[test]
-fn what_is_ours_can_be_neither_read_nor_changed_nor_named() {
+fn internal_tables_and_names_are_inaccessible() {
     let mut copies = table();
     for sql in [
         "SELECT * FROM _quorate_meta",
@@ -193,7 +193,7 @@ fn what_is_ours_can_be_neither_read_nor_changed_nor_named() {
 }
 
 #[test]
-fn the_tables_behind_a_virtual_table_and_the_schema_cannot_be_written() {
+fn shadow_tables_and_the_schema_table_are_read_only() {
     let mut copies = table();
     let error = copies.refused(&["INSERT INTO ft_data VALUES(5, x'00')"]);
     assert_kind(&error, SqlErrorKind::Statement, "ft_data");
@@ -216,7 +216,7 @@ fn a_table_whose_columns_hide_the_rowid_is_refused() {
 }
 
 #[test]
-fn sql_that_is_wrong_says_what_is_wrong() {
+fn invalid_sql_gets_a_specific_error() {
     let mut copies = table();
     let kind = SqlErrorKind::Statement;
     assert_kind(&copies.refused(&["SELEC 1"]), kind, "SELEC");
@@ -225,10 +225,10 @@ fn sql_that_is_wrong_says_what_is_wrong() {
     assert_kind(
         &copies.refused(&["INSERT INTO t VALUES(1); DELETE FROM t"]),
         kind,
-        "second statement",
+        "more than one statement",
     );
     let error = copies.refused(&["INSERT INTO t VALUES(1); COMMIT"]);
-    assert_kind(&error, kind, "second statement");
+    assert_kind(&error, kind, "more than one statement");
     assert_kind(&copies.refused(&[""]), kind, "no SQL statement");
     assert_kind(&copies.refused(&["-- nothing"]), kind, "no SQL statement");
     assert_kind(&copies.refused(&["SELECT 1\0; DELETE FROM t"]), kind, "NUL");
@@ -248,10 +248,10 @@ fn explain_changes_nothing() {
 }
 
 #[test]
-fn a_statement_that_is_kept_uncompiled_by_the_rules_is_compiled_again() {
+fn statement_cached_without_the_authorizer_is_recompiled() {
     let mut copies = table();
     for sql in ["DROP TABLE t", "INSERT INTO t VALUES(7)"] {
-        // As if something of ours had the same text.
+        // Simulate an internal statement with the same text.
         drop(copies.owner.executor.conn.prepare_cached(sql).unwrap());
     }
     copies.run(&["INSERT INTO t VALUES(7)", "DROP TABLE t"]);
@@ -260,7 +260,7 @@ fn a_statement_that_is_kept_uncompiled_by_the_rules_is_compiled_again() {
 }
 
 #[test]
-fn names_that_hide_the_tables_of_pragmas_are_refused() {
+fn names_that_hide_pragma_functions_are_refused() {
     let mut copies = table();
     for sql in ["CREATE VIEW pragma_table_list AS SELECT 1", "ALTER TABLE t RENAME TO PRAGMA_x"] {
         unsupported(&mut copies, sql, "pragma_");
@@ -269,9 +269,9 @@ fn names_that_hide_the_tables_of_pragmas_are_refused() {
     copies.finish();
 }
 
-/// It would change the position that the owner writes, and the owner's triggers run.
+/// Such a trigger would fire on the owner and change the stored log position.
 #[test]
-fn a_file_with_a_trigger_on_our_tables_is_not_adopted() {
+fn file_with_a_trigger_on_internal_tables_is_not_adopted() {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("x.sqlite");
     let conn = Connection::open(&path).unwrap();

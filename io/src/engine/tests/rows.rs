@@ -1,9 +1,9 @@
-//! Rows of every kind of table end the same on every copy.
+//! Row changes in every kind of table give identical copies.
 
 use super::*;
 
 #[test]
-fn a_key_that_names_a_column_twice_is_replicated() {
+fn key_that_repeats_a_column_is_replicated() {
     let mut copies = Copies::new();
     copies.run(&[
         "CREATE TABLE k(a TEXT, PRIMARY KEY(a, a COLLATE NOCASE)) WITHOUT ROWID",
@@ -14,9 +14,9 @@ fn a_key_that_names_a_column_twice_is_replicated() {
     copies.finish();
 }
 
-/// SQLite's preupdate hook would tell NULL for the last columns.
+/// SQLite's preupdate hook would report NULL for the last columns.
 #[test]
-fn a_key_that_names_columns_more_often_than_can_be_told_is_refused() {
+fn key_with_too_many_repeated_columns_is_refused() {
     let mut copies = Copies::new();
     for key in ["a, a COLLATE NOCASE, a COLLATE RTRIM", "a, a COLLATE NOCASE, b, b COLLATE NOCASE"]
     {
@@ -33,7 +33,7 @@ fn a_key_that_names_columns_more_often_than_can_be_told_is_refused() {
 }
 
 #[test]
-fn a_table_with_as_many_columns_as_sqlite_allows_is_replicated() {
+fn table_with_the_maximum_number_of_columns_is_replicated() {
     let mut copies = Copies::new();
     let names = |count: u32| (0..count).map(|n| format!("c{n}")).collect::<Vec<_>>().join(", ");
     copies.run(&[&format!("CREATE TABLE wide({})", names(2_000))]);
@@ -108,7 +108,7 @@ fn a_null_in_a_primary_key_is_replicated_by_insert_update_select_upsert_and_trig
 }
 
 #[test]
-fn autoincrement_goes_on_at_the_same_value_after_the_last_row_was_deleted() {
+fn autoincrement_continues_after_the_last_row_is_deleted() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, v)"]);
     copies.run(&["INSERT INTO t(v) VALUES('a'), ('b')", "DELETE FROM t WHERE id = 2"]);
@@ -119,7 +119,7 @@ fn autoincrement_goes_on_at_the_same_value_after_the_last_row_was_deleted() {
 }
 
 #[test]
-fn sqlite_sequence_is_the_same_whoever_writes_it() {
+fn sqlite_sequence_is_replicated_for_every_kind_of_write() {
     let mut copies = Copies::new();
     copies.run(&[
         "CREATE TABLE a(id INTEGER PRIMARY KEY AUTOINCREMENT, v UNIQUE)",
@@ -154,7 +154,7 @@ fn sqlite_sequence_is_the_same_whoever_writes_it() {
 }
 
 #[test]
-fn tables_without_rowid_are_named_by_their_key() {
+fn without_rowid_rows_are_identified_by_their_key() {
     let mut copies = Copies::new();
     copies
         .run(&["CREATE TABLE t(v, b TEXT COLLATE NOCASE, a INT, PRIMARY KEY(b, a)) WITHOUT ROWID"]);
@@ -165,7 +165,7 @@ fn tables_without_rowid_are_named_by_their_key() {
         .run(&["REPLACE INTO t VALUES(9, 'Y', 11)", "INSERT OR REPLACE INTO t VALUES(8, 'q', 1)"]);
     copies.run(&["CREATE TABLE u(v, b TEXT, a INT, PRIMARY KEY(b, a)) WITHOUT ROWID"]);
     copies.run(&["INSERT INTO u SELECT * FROM t", "DELETE FROM t"]);
-    // The key compares in another way than its column.
+    // The key's collation differs from the column's.
     copies.run(&["CREATE TABLE k(b TEXT COLLATE NOCASE, v, PRIMARY KEY(b COLLATE BINARY))
         WITHOUT ROWID"]);
     copies.run(&["INSERT INTO k VALUES('a', 1), ('A', 2), ('b', 3)"]);
@@ -196,7 +196,7 @@ fn generated_columns_are_computed_by_every_copy() {
 }
 
 #[test]
-fn random_and_the_clock_give_one_value_to_all_copies() {
+fn random_and_clock_values_are_equal_on_all_copies() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(
         id INTEGER PRIMARY KEY, r DEFAULT (random()), at DEFAULT CURRENT_TIMESTAMP, b)"]);
@@ -207,7 +207,7 @@ fn random_and_the_clock_give_one_value_to_all_copies() {
 }
 
 #[test]
-fn triggers_run_once_and_their_changes_travel() {
+fn triggers_run_once_and_their_changes_replicate() {
     let mut copies = Copies::new();
     copies.run(&[
         "PRAGMA foreign_keys = ON",
@@ -229,7 +229,7 @@ fn triggers_run_once_and_their_changes_travel() {
 }
 
 #[test]
-fn cascades_of_foreign_keys_travel_as_rows() {
+fn foreign_key_cascades_replicate_as_rows() {
     let mut copies = Copies::new();
     copies.run(&[
         "CREATE TABLE p(id INTEGER PRIMARY KEY, u UNIQUE)",
@@ -247,7 +247,7 @@ fn cascades_of_foreign_keys_travel_as_rows() {
 }
 
 #[test]
-fn recursive_triggers_and_self_references_end_the_same() {
+fn self_referencing_cascades_replicate() {
     let mut copies = Copies::new();
     copies
         .run(&["CREATE TABLE tree(id INTEGER PRIMARY KEY, up REFERENCES tree ON DELETE CASCADE)"]);
@@ -258,7 +258,7 @@ fn recursive_triggers_and_self_references_end_the_same() {
 }
 
 #[test]
-fn unique_values_that_change_places_do_not_get_in_each_others_way() {
+fn swapping_unique_values_replicates() {
     let mut copies = Copies::new();
     copies.run(&[
         "CREATE TABLE t(id INTEGER PRIMARY KEY, u UNIQUE)",
@@ -275,7 +275,7 @@ fn unique_values_that_change_places_do_not_get_in_each_others_way() {
 }
 
 #[test]
-fn conflict_clauses_of_the_schema_decide_at_the_executor_alone() {
+fn conflict_clauses_are_evaluated_only_on_the_owner() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a UNIQUE ON CONFLICT REPLACE, b UNIQUE ON CONFLICT IGNORE, c)"]);
     copies.run(&["INSERT INTO t VALUES(1, 1, 'x'), (2, 2, 'y')"]);
@@ -288,7 +288,7 @@ fn conflict_clauses_of_the_schema_decide_at_the_executor_alone() {
 }
 
 #[test]
-fn upsert_and_returning_give_what_happened() {
+fn upsert_reports_returned_rows_and_counters() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(k PRIMARY KEY, n INT)"]);
     let upsert =
@@ -303,7 +303,7 @@ fn upsert_and_returning_give_what_happened() {
 }
 
 #[test]
-fn values_of_every_kind_arrive_bit_by_bit() {
+fn values_of_every_type_replicate_exactly() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(i INTEGER, r REAL, s TEXT, b BLOB, n NUMERIC, x)"]);
     copies.run(&["INSERT INTO t VALUES(1, 1, 1, 1, '1.0', 1.0)"]);
@@ -320,7 +320,7 @@ fn values_of_every_kind_arrive_bit_by_bit() {
 }
 
 #[test]
-fn a_row_that_is_older_than_a_column_changes_like_any_other() {
+fn row_that_predates_a_column_can_be_changed() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)", "INSERT INTO t VALUES(1), (2), (3)"]);
     copies.run(&[
@@ -329,7 +329,7 @@ fn a_row_that_is_older_than_a_column_changes_like_any_other() {
     ]);
     copies.run(&["ALTER TABLE t ADD COLUMN d REAL DEFAULT 4", "UPDATE t SET a = 10 WHERE a = 1"]);
     copies.run(&["DELETE FROM t WHERE a = 2", "UPDATE t SET b = 6, c = NULL"]);
-    // Whole numbers that a REAL does not hold exactly.
+    // Integers that a REAL cannot represent exactly.
     copies.run(&["CREATE TABLE large(a)", "INSERT INTO large VALUES(1), (2), (3), (4)"]);
     for (name, column) in
         ["DOUBLE DEFAULT 1e18", "REAL DEFAULT 9223372036854775807", "INT DEFAULT 1e18"]
@@ -344,7 +344,7 @@ fn a_row_that_is_older_than_a_column_changes_like_any_other() {
 }
 
 #[test]
-fn rows_older_than_a_column_are_copied_whole() {
+fn rows_that_predate_a_column_are_copied_with_its_default() {
     let mut copies = Copies::new();
     for kind in ["", " WITHOUT ROWID"] {
         copies.run(&[
@@ -363,7 +363,7 @@ fn rows_older_than_a_column_are_copied_whole() {
 }
 
 #[test]
-fn functions_of_mathematics_may_be_indexed() {
+fn math_functions_can_be_indexed() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a, up AS (ceil(a)))", "CREATE INDEX i ON t(ceil(a))"]);
     copies.run(&["INSERT INTO t VALUES(1.5), (2.5), (sqrt(2))", "DELETE FROM t WHERE up = 3"]);
@@ -371,7 +371,7 @@ fn functions_of_mathematics_may_be_indexed() {
 }
 
 #[test]
-fn a_rowid_under_another_name_is_found() {
+fn rowid_is_found_when_columns_shadow_its_names() {
     let mut copies = Copies::new();
     copies.run(&[
         "CREATE TABLE t(rowid TEXT, oid, v)",
@@ -392,7 +392,7 @@ fn a_rowid_under_another_name_is_found() {
 }
 
 #[test]
-fn names_may_hold_anything() {
+fn names_may_contain_any_character() {
     let mut copies = Copies::new();
     copies.run(&[
         "CREATE TABLE \"a \"\" b; --\"(\"x y\" TEXT PRIMARY KEY, \"select\" INT) WITHOUT ROWID",
@@ -409,7 +409,7 @@ fn names_may_hold_anything() {
 }
 
 #[test]
-fn deleting_and_copying_whole_tables_is_seen() {
+fn bulk_delete_and_bulk_copy_are_captured() {
     let mut copies = Copies::new();
     copies.run(&[
         "CREATE TABLE a(id INTEGER PRIMARY KEY, v)",
@@ -435,7 +435,7 @@ fn strict_tables_replicate_and_refuse_by_type() {
 }
 
 #[test]
-fn a_full_text_index_is_the_same_to_the_byte_and_whole() {
+fn fts_index_is_byte_identical_and_intact() {
     let mut copies = Copies::new();
     copies.run(&["CREATE VIRTUAL TABLE ft USING fts5(title, body, prefix='2 3')"]);
     copies
@@ -465,7 +465,7 @@ fn a_full_text_index_is_the_same_to_the_byte_and_whole() {
 }
 
 #[test]
-fn full_text_indexes_of_other_tables_and_without_content_replicate() {
+fn external_content_and_contentless_fts_indexes_replicate() {
     let mut copies = Copies::new();
     copies.run(&[
         "CREATE TABLE doc(id INTEGER PRIMARY KEY, body)",
@@ -489,7 +489,7 @@ fn full_text_indexes_of_other_tables_and_without_content_replicate() {
 }
 
 #[test]
-fn a_failed_transaction_leaves_nothing_in_a_full_text_index() {
+fn failed_transaction_leaves_no_trace_in_an_fts_index() {
     let mut copies = Copies::new();
     copies.run(&["CREATE VIRTUAL TABLE ft USING fts5(body)", "CREATE TABLE t(a NOT NULL)"]);
     let outcomes = copies.batch(&[
@@ -506,7 +506,7 @@ fn a_failed_transaction_leaves_nothing_in_a_full_text_index() {
 }
 
 #[test]
-fn an_rtree_is_the_same_to_the_byte() {
+fn rtree_is_byte_identical() {
     for module in ["rtree", "rtree_i32"] {
         let mut copies = Copies::new();
         copies.run(&[&format!("CREATE VIRTUAL TABLE r USING {module}(id, x0, x1, y0, y1, +note)")]);

@@ -1,4 +1,4 @@
-//! Changes of the schema run again on every copy, in their place among the rows.
+//! Schema changes are replayed on every copy, in order with row changes.
 
 use super::*;
 
@@ -25,7 +25,7 @@ fn rows_and_schema_changes_mix_in_one_transaction() {
 }
 
 #[test]
-fn a_table_made_from_a_query_travels_with_its_rows() {
+fn create_table_as_select_replicates_its_rows() {
     let mut copies = Copies::new();
     copies.run(&[
         "CREATE TABLE t(i INTEGER PRIMARY KEY, s TEXT)",
@@ -47,9 +47,9 @@ fn a_table_made_from_a_query_travels_with_its_rows() {
     copies.finish();
 }
 
-/// SQLite keeps 5.0 where the schema that it writes would have it keep 5.
+/// SQLite stores 5.0 although the declared affinity calls for 5.
 #[test]
-fn numbers_that_a_compound_query_has_cast_are_the_same_everywhere() {
+fn numbers_cast_in_a_compound_query_are_equal_on_all_copies() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(p)", "INSERT INTO t VALUES(5), ('x'), (NULL), (0.5), (1e300)"]);
     copies.run(&[
@@ -63,7 +63,7 @@ fn numbers_that_a_compound_query_has_cast_are_the_same_everywhere() {
 }
 
 #[test]
-fn what_exists_already_makes_no_effects() {
+fn no_op_ddl_produces_no_effects() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)", "CREATE INDEX i ON t(a)"]);
     let before = copies.log.len();
@@ -77,7 +77,7 @@ fn what_exists_already_makes_no_effects() {
 }
 
 #[test]
-fn indexes_views_and_triggers_are_made_changed_and_dropped() {
+fn indexes_views_and_triggers_replicate() {
     let mut copies = Copies::new();
     copies.run(&[
         "CREATE TABLE t(a, b, c CHECK (c > 0))",
@@ -104,7 +104,7 @@ fn indexes_views_and_triggers_are_made_changed_and_dropped() {
 }
 
 #[test]
-fn what_analyze_finds_travels() {
+fn analyze_results_replicate() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a, b)", "CREATE INDEX i ON t(a)", "CREATE INDEX j ON t(b, a)"]);
     copies.run(&["WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n WHERE i < 300)
@@ -118,9 +118,10 @@ fn what_analyze_finds_travels() {
     copies.finish();
 }
 
-/// SQLite makes its tables, and says of nothing that it looks at it. `.dump` writes the second of these.
+/// SQLite creates the statistics tables without reporting an ANALYZE action. `.dump` emits the
+/// second statement.
 #[test]
-fn what_analyze_makes_where_it_finds_nothing_travels() {
+fn analyze_without_tables_replicates_the_statistics_tables() {
     for analyze in ["ANALYZE", "ANALYZE sqlite_schema", "ANALYZE v"] {
         let mut copies = Copies::new();
         copies.run(&["CREATE VIEW v AS SELECT 1", analyze]);
@@ -130,7 +131,7 @@ fn what_analyze_makes_where_it_finds_nothing_travels() {
 }
 
 #[test]
-fn tables_of_statistics_that_are_not_there_are_not_made_elsewhere() {
+fn missing_statistics_tables_are_not_created_on_followers() {
     for missing in ["sqlite_stat4", "sqlite_stat1"] {
         let mut copies = Copies::new();
         copies.run(&[
@@ -164,7 +165,7 @@ fn dropping_a_virtual_table_is_refused_while_it_would_cascade() {
 }
 
 #[test]
-fn a_default_that_cannot_be_added_to_rows_is_refused_by_sqlite() {
+fn non_deterministic_schema_expressions_are_refused() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)", "ALTER TABLE t ADD COLUMN at DEFAULT CURRENT_TIMESTAMP"]);
     copies.run(&["INSERT INTO t(a) VALUES(1)"]);
@@ -178,7 +179,7 @@ fn a_default_that_cannot_be_added_to_rows_is_refused_by_sqlite() {
 }
 
 #[test]
-fn a_full_text_index_is_renamed_with_its_tables() {
+fn fts_index_is_renamed_with_its_shadow_tables() {
     let mut copies = Copies::new();
     copies.run(&["CREATE VIRTUAL TABLE ft USING fts5(x)", "INSERT INTO ft VALUES('one')"]);
     copies.run(&["ALTER TABLE ft RENAME TO other", "INSERT INTO other VALUES('two')"]);
@@ -191,7 +192,7 @@ fn a_full_text_index_is_renamed_with_its_tables() {
 }
 
 #[test]
-fn a_full_text_index_is_filled_in_the_transaction_that_makes_it() {
+fn fts_index_can_be_filled_in_the_creating_transaction() {
     let mut copies = Copies::new();
     copies.run(&[
         "CREATE VIRTUAL TABLE ft USING fts5(x)",
@@ -205,7 +206,7 @@ fn a_full_text_index_is_filled_in_the_transaction_that_makes_it() {
 }
 
 #[test]
-fn the_schema_changes_while_readers_and_the_other_role_know_the_old_one() {
+fn other_connections_pick_up_schema_changes() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a, b)", "INSERT INTO t VALUES(1, 2)"]);
     let mut reader = copies.follower.reader().unwrap();
@@ -222,7 +223,7 @@ fn the_schema_changes_while_readers_and_the_other_role_know_the_old_one() {
 }
 
 #[test]
-fn a_table_made_of_a_large_query_is_the_same_everywhere() {
+fn large_create_table_as_select_replicates() {
     let mut copies = Copies::new();
     let sql = "CREATE TABLE big AS WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n \
                WHERE i < 1000) SELECT i, randomblob(2000) v FROM n";
@@ -231,9 +232,9 @@ fn a_table_made_of_a_large_query_is_the_same_everywhere() {
     copies.finish();
 }
 
-/// They are kept compiled by their text without what is around it.
+/// The statement cache is keyed by the trimmed text.
 #[test]
-fn a_statement_is_known_whatever_space_is_around_it() {
+fn cached_statement_is_recognized_despite_surrounding_whitespace() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)", "CREATE INDEX i ON t(a)", "PRAGMA optimize"]);
     copies.run(&["INSERT INTO t VALUES(1)", "PRAGMA optimize\n", " PRAGMA optimize"]);
@@ -250,9 +251,10 @@ fn a_statement_is_known_whatever_space_is_around_it() {
     copies.finish();
 }
 
-/// SQLite keeps a newline behind `CREATE INDEX` in the schema, and takes a no-break space for a part of a name.
+/// SQLite stores a newline after `CREATE INDEX` in the schema, and treats a no-break space as part
+/// of a name.
 #[test]
-fn what_stands_around_a_schema_change_does_not_travel() {
+fn whitespace_around_ddl_is_not_replicated() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)", "CREATE INDEX i ON t(a)\n", "CREATE VIEW v AS SELECT 1 \n "]);
     copies.run(&["\u{3000}CREATE INDEX j ON t(a)\u{a0}", "REINDEX i\u{a0}", "DROP INDEX i\u{a0}"]);
@@ -261,7 +263,7 @@ fn what_stands_around_a_schema_change_does_not_travel() {
 }
 
 #[test]
-fn a_former_owner_knows_what_it_has_changed_itself() {
+fn former_owner_applies_with_its_own_schema_changes() {
     for (before, as_owner, next) in [
         ("CREATE INDEX i ON t(a)", "DROP INDEX i", "CREATE INDEX i ON t(b)"),
         (
@@ -284,7 +286,7 @@ fn a_former_owner_knows_what_it_has_changed_itself() {
 }
 
 #[test]
-fn a_statement_is_known_anew_when_foreign_keys_are_turned() {
+fn statements_are_reclassified_when_foreign_keys_are_toggled() {
     let mut copies = Copies::new();
     for sql in [
         "PRAGMA foreign_keys = OFF",
@@ -308,23 +310,23 @@ fn a_statement_is_known_anew_when_foreign_keys_are_turned() {
     copies.finish();
 }
 
-/// SQLite would index a text, and later the column that has come to that name.
+/// SQLite would index a string literal, and later the column that is added under that name.
 #[test]
-fn an_index_on_a_name_in_double_quotes_that_is_no_column_is_refused() {
+fn index_on_an_unknown_double_quoted_name_is_refused() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE t(a)"]);
     let index = "CREATE INDEX i ON t(\"b\")";
     assert_kind(&copies.refused(&[index]), SqlErrorKind::Statement, "no such column");
     copies.run(&["INSERT INTO t VALUES(1)", "ALTER TABLE t ADD COLUMN b", index]);
     copies.run(&["DELETE FROM t WHERE a = 1"]);
-    // As many schemas have it; they go on.
+    // Many schemas use double-quoted strings elsewhere, and those keep working.
     copies.run(&["CREATE TABLE u(s CHECK(s IN (\"open\", \"closed\")))"]);
     copies.run(&["ALTER TABLE u RENAME TO v", "INSERT INTO v VALUES('open')"]);
     copies.finish();
 }
 
 #[test]
-fn a_table_that_nobody_could_write_beside_an_index_is_named() {
+fn table_mistaken_for_an_fts_shadow_table_is_reported() {
     let mut copies = Copies::new();
     copies.run(&["CREATE TABLE posts_content(id INTEGER PRIMARY KEY, body)"]);
     let index =

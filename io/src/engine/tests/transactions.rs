@@ -1,4 +1,4 @@
-//! Batches: what is undone, and what stays.
+//! Atomicity and isolation of the transactions in a batch.
 
 use super::*;
 
@@ -13,7 +13,7 @@ fn kinds(outcomes: &[Outcome]) -> Vec<Option<SqlErrorKind>> {
 }
 
 #[test]
-fn a_failing_transaction_is_undone_alone() {
+fn failed_transaction_is_rolled_back_alone() {
     let mut copies = table();
     let outcomes = copies.batch(&[
         transaction(&["INSERT INTO t VALUES(1, 'a')"]),
@@ -31,7 +31,7 @@ fn a_failing_transaction_is_undone_alone() {
 }
 
 #[test]
-fn each_transaction_sees_those_before_it_and_none_is_seen_outside() {
+fn transactions_see_earlier_ones_but_readers_see_none() {
     let mut copies = table();
     let batch = [
         transaction(&["INSERT INTO t VALUES(1, 'a')"]),
@@ -48,7 +48,7 @@ fn each_transaction_sees_those_before_it_and_none_is_seen_outside() {
 }
 
 #[test]
-fn or_rollback_undoes_the_offender_alone_and_leaves_what_follows_for_the_next_call() {
+fn or_rollback_fails_only_its_transaction_and_defers_later_ones() {
     let mut copies = table();
     let batch = [
         transaction(&["INSERT INTO t VALUES(1, 'a')"]),
@@ -65,7 +65,7 @@ fn or_rollback_undoes_the_offender_alone_and_leaves_what_follows_for_the_next_ca
 }
 
 #[test]
-fn or_rollback_with_nothing_before_it_lets_the_batch_go_on() {
+fn or_rollback_in_the_first_transaction_does_not_end_the_batch() {
     let mut copies = table();
     copies.run(&["INSERT INTO t VALUES(1, 'a')"]);
     let outcomes = copies.batch(&[
@@ -78,7 +78,7 @@ fn or_rollback_with_nothing_before_it_lets_the_batch_go_on() {
 }
 
 #[test]
-fn raise_rollback_in_a_trigger_undoes_the_offender_alone() {
+fn raise_rollback_in_a_trigger_fails_only_its_transaction() {
     let mut copies = table();
     copies.run(&["CREATE TRIGGER tr BEFORE DELETE ON t BEGIN SELECT RAISE(ROLLBACK, 'kept'); END"]);
     let outcomes = copies
@@ -90,7 +90,7 @@ fn raise_rollback_in_a_trigger_undoes_the_offender_alone() {
 }
 
 #[test]
-fn or_fail_leaves_nothing_of_its_transaction() {
+fn or_fail_rolls_back_the_whole_transaction() {
     let mut copies = table();
     let error = copies.refused(&["INSERT OR FAIL INTO t VALUES(1, 'a'), (2, 'a')"]);
     assert_kind(&error, SqlErrorKind::Constraint, "t.v");
@@ -98,7 +98,7 @@ fn or_fail_leaves_nothing_of_its_transaction() {
 }
 
 #[test]
-fn a_schema_change_that_is_undone_with_its_transaction_is_forgotten() {
+fn rolled_back_schema_change_is_forgotten() {
     let mut copies = table();
     let outcomes = copies.batch(&[
         transaction(&["INSERT INTO t VALUES(1, 'a')"]),
@@ -127,7 +127,7 @@ fn a_schema_change_that_is_undone_with_its_transaction_is_forgotten() {
 }
 
 #[test]
-fn a_batch_that_is_undone_leaves_no_trace_in_what_follows() {
+fn rolled_back_batch_does_not_affect_later_ones() {
     let mut copies = table();
     copies.run(&["CREATE TABLE s(id INTEGER PRIMARY KEY AUTOINCREMENT, v)"]);
     let undone = [transaction(&[
@@ -206,7 +206,7 @@ fn defer_foreign_keys_ends_with_its_transaction() {
 }
 
 #[test]
-fn foreign_keys_are_on_at_first_and_switched_for_all_copies() {
+fn foreign_keys_default_to_on_and_toggle_on_all_copies() {
     let mut copies = table();
     copies.run(&["CREATE TABLE c(t REFERENCES t)"]);
     assert_kind(
@@ -244,7 +244,7 @@ fn foreign_keys_are_on_at_first_and_switched_for_all_copies() {
 }
 
 #[test]
-fn foreign_keys_stay_switched_after_a_restart() {
+fn foreign_keys_setting_survives_a_restart() {
     let mut copies = table();
     copies.run(&["PRAGMA foreign_keys = OFF"]);
     let path = copies.owner.path().to_owned();
@@ -270,7 +270,7 @@ fn emptying_and_dropping_a_parent_replicates_the_changes_to_its_children() {
 }
 
 #[test]
-fn reading_leaves_nothing_open() {
+fn read_only_batch_leaves_no_transaction_open() {
     let mut copies = table();
     let batch = [
         transaction(&["SELECT 1"]),
@@ -286,7 +286,7 @@ fn reading_leaves_nothing_open() {
 }
 
 #[test]
-fn no_transaction_learns_the_rowid_that_another_inserted() {
+fn last_insert_rowid_does_not_leak_between_transactions() {
     let mut copies = table();
     let outcomes = copies.batch(&[
         transaction(&["INSERT INTO t VALUES(77, 'a')", "SELECT last_insert_rowid()"]),
@@ -298,7 +298,7 @@ fn no_transaction_learns_the_rowid_that_another_inserted() {
 }
 
 #[test]
-fn parameters_are_given_by_place_and_by_name() {
+fn parameters_bind_by_position_and_by_name() {
     let mut copies = Copies::new();
     let select = |sql: &str, args: &[Value], named: &[(&str, Value)]| Transaction {
         statements: vec![Statement {
@@ -325,7 +325,7 @@ fn parameters_are_given_by_place_and_by_name() {
 }
 
 #[test]
-fn columns_tell_name_and_declared_type() {
+fn columns_report_name_and_declared_type() {
     let mut copies = table();
     let rows = copies.run(&["SELECT id, v, id + 1 AS next FROM t"]);
     let columns: Vec<_> =

@@ -1,4 +1,4 @@
-//! The four messages of the handshake, without any I/O.
+//! The four handshake messages, without I/O: a SPAKE2 key exchange followed by a Noise handshake.
 //!
 //! ```text
 //! 1  initiator → responder   hello      magic, version, initiator's id
@@ -7,17 +7,19 @@
 //! 4  responder → initiator   answer     confirmation, Noise message 2
 //! ```
 //!
-//! All four have one length each, whatever the credentials. X and Y are blinded by the password,
-//! and a confirmation can be checked only by who took part in the exchange: a listener learns
-//! nothing to try passwords against, and an active attacker tests one password an attempt.
-//! Who cannot confirm gets an answer of random bytes, so that the wire looks alike.
+//! Each message has a fixed length, regardless of the credentials. X and Y are blinded with the
+//! password, and only a participant in the exchange can verify a confirmation. An eavesdropper
+//! therefore gets nothing to test passwords against, and an active attacker can test one password
+//! per attempt. A failed proof is answered with random bytes, so failure and success look the same
+//! on the wire.
 //!
-//! Each Noise message holds, sealed, the mark of the sender's process: a node that meets its own id
-//! learns whether it has dialled itself or met a copy of its data directory.
+//! Each Noise message carries the sender's encrypted process id. A node that meets its own node id
+//! uses it to distinguish a connection to itself from a process that runs on a copy of its data
+//! directory.
 //!
-//! The transcript (messages 1 and 2, X, and the hash of the encryption settings) goes into the
-//! key, both confirmations and the prologue of the Noise channel. So neither ids nor roles nor
-//! versions can be swapped, and nothing of one handshake is of use in another.
+//! The transcript (messages 1 and 2, X, and the hash of the encryption settings) is bound into the
+//! key, both confirmations and the Noise prologue. Ids, roles and versions therefore cannot be
+//! altered, and no message can be replayed in another handshake.
 
 use quorate_core::NodeId;
 use snow::{Builder, HandshakeState};
@@ -28,12 +30,12 @@ use super::session::{Session, TAG_BYTES};
 use super::{Established, HandshakeError};
 use crate::net::credentials::Credentials;
 
-/// The version of this handshake. What follows on the link has its own, `quorate_core::Protocol`, so that two
-/// releases can be in one cluster.
+/// The version of the handshake. The packets on a link are versioned separately
+/// (`quorate_core::Protocol`), so that different releases can run in one cluster.
 pub const PROTOCOL_VERSION: u16 = 1;
-/// The first bytes that each end sends.
+/// The first bytes that each side sends.
 pub const MAGIC: [u8; 4] = *b"QRTN";
-/// Magic and version: the part that every version, past and future, begins with.
+/// Size of the header (magic and version), which has the same format in every version.
 pub const HEAD_BYTES: usize = 6;
 /// Length of message 1.
 pub const HELLO_BYTES: usize = HEAD_BYTES + 16;
@@ -47,7 +49,7 @@ pub const ANSWER_BYTES: usize = CONFIRM_BYTES + NOISE_BYTES;
 const ELEMENT_BYTES: usize = 32;
 const CONFIRM_BYTES: usize = 32;
 const MARK_BYTES: usize = 16;
-/// An X25519 key, and the sealed mark of the sender's process.
+/// Size of a Noise message: an X25519 public key and the sender's encrypted process id.
 const NOISE_BYTES: usize = 32 + MARK_BYTES + TAG_BYTES;
 
 const NOISE_PATTERN: &str = "Noise_NNpsk0_25519_AESGCM_BLAKE2s";
@@ -55,11 +57,12 @@ const TRANSCRIPT_CONTEXT: &str = "quorate 2026 node handshake: transcript";
 const CONFIRM_INITIATOR_CONTEXT: &str = "quorate 2026 node handshake: the initiator confirms";
 const CONFIRM_RESPONDER_CONTEXT: &str = "quorate 2026 node handshake: the responder confirms";
 const PSK_CONTEXT: &str = "quorate 2026 node handshake: noise psk";
-/// How spake2 marks the sides' elements; the roles are known, so the marks are not sent.
+/// The side prefixes that `spake2` adds to its elements. They are not sent, because the roles are
+/// known.
 const SIDE_A: u8 = b'A';
 const SIDE_B: u8 = b'B';
 
-/// Magic and version, as this node sends them.
+/// Returns this node's header: magic and version.
 #[must_use]
 pub fn head() -> [u8; HEAD_BYTES] {
     let mut head = [0; HEAD_BYTES];
@@ -68,7 +71,7 @@ pub fn head() -> [u8; HEAD_BYTES] {
     head
 }
 
-/// Checks the first bytes of the other end.
+/// Validates the peer's header.
 ///
 /// # Errors
 /// [`HandshakeError::NotQuorate`] or [`HandshakeError::VersionMismatch`].
@@ -97,14 +100,14 @@ fn id_of(hello: &[u8]) -> NodeId {
     NodeId(u128::from_be_bytes(id))
 }
 
-/// The end that dialled, before the challenge.
+/// The dialing side, waiting for the challenge.
 pub struct Initiator {
     credentials: Credentials,
     me: NodeId,
     hello: [u8; HELLO_BYTES],
 }
 
-/// The end that dialled, after its proof.
+/// The dialing side, after it has sent its proof.
 pub struct Proving {
     peer: NodeId,
     keys: Keys,
@@ -112,7 +115,7 @@ pub struct Proving {
     mark: [u8; MARK_BYTES],
 }
 
-/// The end that was dialled, after its challenge.
+/// The accepting side, after it has sent its challenge.
 pub struct Responder {
     peer: NodeId,
     transcript: blake3::Hasher,
@@ -120,7 +123,7 @@ pub struct Responder {
     mark: [u8; MARK_BYTES],
 }
 
-/// What both ends derive from the exchange and the transcript.
+/// The keys that both sides derive from the SPAKE2 secret and the transcript.
 struct Keys {
     confirm_initiator: blake3::Hash,
     confirm_responder: blake3::Hash,
@@ -129,18 +132,18 @@ struct Keys {
 }
 
 impl Initiator {
-    /// Begins: the message to send first.
+    /// Starts a handshake and returns the hello to send.
     #[must_use]
     pub fn new(credentials: &Credentials, me: NodeId) -> (Self, [u8; HELLO_BYTES]) {
         let hello = hello(me);
         (Self { credentials: credentials.clone(), me, hello }, hello)
     }
 
-    /// Answers the challenge. A challenge that is no element of the group leads to a proof like
-    /// any other, which fails.
+    /// Computes the proof for a challenge. An invalid group element yields a normal-looking proof
+    /// that fails verification.
     ///
     /// # Errors
-    /// What [`check_head`] says of its head.
+    /// As [`check_head`].
     pub fn prove(
         self,
         challenge: &[u8; CHALLENGE_BYTES],
@@ -163,13 +166,13 @@ impl Initiator {
 }
 
 impl Proving {
-    /// Checks the responder's confirmation.
+    /// Verifies the responder's confirmation and completes the handshake.
     ///
     /// # Errors
     /// [`HandshakeError::Refused`].
     pub fn finish(mut self, answer: &[u8; ANSWER_BYTES]) -> Result<Established, HandshakeError> {
         let (confirm, noise) = answer.split_at(CONFIRM_BYTES);
-        // blake3's comparison takes the same time wherever the bytes differ.
+        // Comparison with `blake3::Hash` is constant-time.
         if self.keys.confirm_responder != *confirm {
             return Err(HandshakeError::Refused);
         }
@@ -179,10 +182,10 @@ impl Proving {
 }
 
 impl Responder {
-    /// Answers the hello with the challenge.
+    /// Processes the hello and returns the challenge to send.
     ///
     /// # Errors
-    /// What [`check_head`] says of its head.
+    /// As [`check_head`].
     pub fn challenge(
         credentials: &Credentials,
         me: NodeId,
@@ -199,10 +202,10 @@ impl Responder {
         Ok((Self { peer, transcript, spake, mark: credentials.mark() }, challenge))
     }
 
-    /// Checks the proof; with the channel comes the answer to send.
+    /// Verifies the proof. Returns the established session and the answer to send.
     ///
     /// # Errors
-    /// [`HandshakeError::Refused`]: send [`refusal`] instead.
+    /// [`HandshakeError::Refused`]. The caller should then send [`refusal`].
     pub fn answer(
         mut self,
         proof: &[u8; PROOF_BYTES],
@@ -223,19 +226,19 @@ impl Responder {
     }
 }
 
-/// What a responder sends to one who could not confirm: an answer that nobody can tell from a
-/// good one without the key.
+/// Returns the answer to a failed proof: random bytes, indistinguishable from a valid answer
+/// without the key.
 #[must_use]
 pub fn refusal() -> [u8; ANSWER_BYTES] {
     let mut bytes = [0; ANSWER_BYTES];
-    // Without randomness zeros are sent: they confirm nothing either.
+    // If the RNG fails, zeros are sent, which also fail verification.
     let _ = getrandom::fill(&mut bytes);
     bytes
 }
 
 impl Keys {
-    /// An element that is not of the group gives a random key: it fails like a wrong password,
-    /// and at the same moment.
+    /// Completes SPAKE2 and derives the keys. An invalid group element yields a random key, so it
+    /// fails in the same way and at the same step as a wrong password.
     fn derive(
         spake: Spake2<Ed25519Group>,
         their_side: u8,
@@ -260,7 +263,7 @@ impl Keys {
         }
     }
 
-    /// The Noise channel, bound to the confirmed key and the transcript.
+    /// Builds the Noise handshake state, bound to the derived key and the transcript.
     fn noise(&self, initiator: bool) -> HandshakeState {
         let build = || {
             let builder = Builder::new(NOISE_PATTERN.parse()?)
@@ -268,7 +271,9 @@ impl Keys {
                 .prologue(&self.transcript)?;
             if initiator { builder.build_initiator() } else { builder.build_responder() }
         };
-        build().unwrap_or_else(|e: snow::Error| unreachable!("a constant pattern builds: {e}"))
+        build().unwrap_or_else(|e: snow::Error| {
+            unreachable!("the constant Noise pattern is valid: {e}")
+        })
     }
 }
 
@@ -277,7 +282,7 @@ fn identities(initiator: NodeId, responder: NodeId) -> (Identity, Identity) {
     (id("initiator", initiator), id("responder", responder))
 }
 
-/// Fixed lengths throughout, so that nothing can be shifted from one field into the next.
+/// Starts the transcript hash. All inputs have fixed lengths, so the encoding is unambiguous.
 fn transcript(
     credentials: &Credentials,
     hello: &[u8; HELLO_BYTES],
@@ -296,7 +301,7 @@ fn write_noise(noise: &mut HandshakeState, mark: &[u8; MARK_BYTES], out: &mut [u
     assert_eq!(
         written.ok(),
         Some(NOISE_BYTES),
-        "a Noise message of a known pattern has one length"
+        "Noise messages of this pattern have a fixed length"
     );
 }
 

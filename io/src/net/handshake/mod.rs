@@ -1,5 +1,5 @@
-//! The handshake: both ends of a connection prove that they know group, password and encryption
-//! settings, and get an encrypted channel (DESIGN section 8). See [`messages`] for what is sent.
+//! The handshake between nodes. Both sides prove that they know the group name, password and
+//! encryption settings, and establish an encrypted session. See [`messages`] for the protocol.
 
 pub mod messages;
 pub mod session;
@@ -16,46 +16,46 @@ use self::messages::{
 use self::session::Session;
 use super::credentials::Credentials;
 
-/// A handshake that has succeeded.
+/// The result of a successful handshake.
 pub struct Established {
-    /// The other end, proven to know the credentials.
+    /// The id of the authenticated peer.
     pub peer: NodeId,
-    /// Whether the other end is in this very process. With this node's own id and another
-    /// process, it runs on a copy of the data directory.
+    /// Whether the peer is this same process. If not, a peer with this node's id runs on a copy of
+    /// its data directory.
     pub same_process: bool,
-    /// The channel.
+    /// The encrypted session.
     pub session: Session,
 }
 
-/// Why there is no channel.
+/// A failed handshake.
 #[derive(Debug, Error)]
 pub enum HandshakeError {
-    /// The connection failed, or was closed in the middle.
-    #[error("the connection was lost in the handshake: {0}")]
+    /// The connection failed or was closed during the handshake.
+    #[error("connection lost during the handshake: {0}")]
     Io(#[from] io::Error),
-    /// Whatever is there, it is not a Quorate node.
-    #[error("the other end is no Quorate node")]
+    /// The peer does not use the node protocol.
+    #[error("the peer is not a Quorate node")]
     NotQuorate,
-    /// A node of another version.
+    /// The peer uses a different handshake version.
     #[error(
-        "the other node speaks version {theirs} of the node protocol, this one version {ours}: \
-         run versions of Quorate that fit together"
+        "incompatible node protocol: the peer uses version {theirs} and this node uses version \
+         {ours}; run compatible Quorate releases"
     )]
     VersionMismatch {
-        /// The other end's version.
+        /// The peer's version.
         theirs: u16,
         /// This node's version.
         ours: u16,
     },
-    /// Group, password or encryption settings differ. Which of them cannot be known.
+    /// The group name, password or encryption settings differ. The protocol does not reveal which.
     #[error("group name, password or encryption settings differ")]
     Refused,
 }
 
-/// Runs the handshake of the end that dialled. The caller bounds its time.
+/// Runs the dialing side of the handshake. The caller must apply a timeout.
 ///
 /// # Errors
-/// [`HandshakeError`]; drop the connection.
+/// [`HandshakeError`]. The caller must drop the connection.
 pub async fn initiate<S>(
     stream: &mut S,
     credentials: &Credentials,
@@ -74,11 +74,11 @@ where
     proving.finish(&answer)
 }
 
-/// Runs the handshake of the end that was dialled. The caller bounds its time.
+/// Runs the accepting side of the handshake. The caller must apply a timeout.
 ///
 /// # Errors
-/// [`HandshakeError`]; drop the connection. After [`HandshakeError::Refused`] the other end still
-/// waits: send it [`messages::refusal`], when it has waited long enough.
+/// [`HandshakeError`]. The caller must drop the connection. After [`HandshakeError::Refused`] the
+/// peer is still waiting: first send it [`messages::refusal`], after the rate-limiting delay.
 pub async fn respond<S>(
     stream: &mut S,
     credentials: &Credentials,
@@ -89,7 +89,7 @@ where
 {
     let hello: [u8; HELLO_BYTES] = match read_with_head(stream).await {
         Err(mismatch @ HandshakeError::VersionMismatch { .. }) => {
-            // Tell it our version, so that its operator learns of both.
+            // Send our version, so that the peer can log both.
             stream.write_all(&messages::head()).await?;
             return Err(mismatch);
         }
@@ -104,8 +104,8 @@ where
     Ok(established)
 }
 
-/// Reads a message that begins with a head, and no more than the head if that is not right: what
-/// follows is of another length in another version.
+/// Reads a message that starts with a header. The header is validated first, because the rest has a
+/// different length in other versions.
 async fn read_with_head<S, const BYTES: usize>(
     stream: &mut S,
 ) -> Result<[u8; BYTES], HandshakeError>

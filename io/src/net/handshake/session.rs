@@ -1,39 +1,40 @@
-//! The encrypted channel that a handshake ends in: one sealer and one opener for each end.
+//! The encrypted session that a handshake establishes. Each side has a [`Sealer`] to encrypt
+//! records and an [`Opener`] to decrypt them.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
 use snow::StatelessTransportState;
 use thiserror::Error;
 
-/// The authentication tag at the end of each sealed record, in bytes.
+/// Size in bytes of the authentication tag at the end of each record.
 pub const TAG_BYTES: usize = 16;
-/// The longest sealed record, in bytes: the limit of the Noise protocol.
+/// Maximum size of an encrypted record in bytes, set by the Noise protocol.
 pub const RECORD_BYTES_MAX: usize = 65_535;
-/// The longest plaintext of one record, in bytes.
+/// Maximum plaintext size of one record in bytes.
 pub const PLAIN_BYTES_MAX: usize = RECORD_BYTES_MAX - TAG_BYTES;
-/// After so many records in one direction its key is replaced (Noise section 11.3); both ends
-/// count, so nothing is sent for it. At most 4 GiB are sealed under one key.
+/// Each direction is rekeyed after this many records (Noise specification, section 11.3), so at
+/// most 4 GiB are encrypted under one key. Both sides count records, so no message is needed.
 pub const REKEY_RECORDS: u64 = 1 << 16;
 
-/// A record cannot be sealed or opened. The link is of no use any more.
+/// A record cannot be encrypted or decrypted. The link is unusable afterwards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum SessionError {
-    /// Forged, changed, replayed, out of order, or sealed with another key.
-    #[error("a record does not authenticate: it was changed on its way, or is out of order")]
+    /// The record was forged, modified, replayed, reordered or encrypted with another key.
+    #[error("record failed authentication: it was modified in transit or is out of order")]
     Forged,
-    /// The nonces of the direction are used up.
-    #[error("the link has sent as many records as its key allows")]
+    /// The nonces of this direction are exhausted.
+    #[error("the connection has used up its encryption nonces")]
     Exhausted,
 }
 
-/// Both directions of one channel, shared by its sealer and its opener.
+/// The cipher state of both directions, shared by the sealer and the opener.
 type Shared = Arc<RwLock<StatelessTransportState>>;
 
-/// The two halves that the handshake yields.
+/// The sending and receiving halves of a session.
 pub struct Session {
-    /// Encrypts what this end sends.
+    /// Encrypts outgoing records.
     pub sealer: Sealer,
-    /// Decrypts what the other end has sent.
+    /// Decrypts incoming records.
     pub opener: Opener,
 }
 
@@ -46,7 +47,7 @@ impl Session {
         }
     }
 
-    /// Replaces keys after `records` records: both ends must be told the same number.
+    /// Overrides the rekey interval. Both sides must use the same value.
     #[cfg(test)]
     pub(crate) fn rekey_every(mut self, records: u64) -> Self {
         self.sealer.rekey = records;
@@ -55,7 +56,7 @@ impl Session {
     }
 }
 
-/// Encrypts records, one after the other.
+/// Encrypts records in sequence.
 pub struct Sealer {
     state: Shared,
     nonce: u64,
@@ -63,7 +64,7 @@ pub struct Sealer {
 }
 
 impl Sealer {
-    /// Appends the sealed form of `plain` to `out`: its bytes and [`TAG_BYTES`].
+    /// Encrypts `plain` and appends the ciphertext and a tag of [`TAG_BYTES`] to `out`.
     ///
     /// # Errors
     /// [`SessionError::Exhausted`] after 2^64 − 1 records.
@@ -71,7 +72,7 @@ impl Sealer {
     /// # Panics
     /// If `plain` is longer than [`PLAIN_BYTES_MAX`].
     pub fn seal(&mut self, plain: &[u8], out: &mut Vec<u8>) -> Result<(), SessionError> {
-        assert!(plain.len() <= PLAIN_BYTES_MAX, "a record is cut before it is sealed");
+        assert!(plain.len() <= PLAIN_BYTES_MAX, "plaintext exceeds the record size");
         let next = self.nonce.checked_add(1).ok_or(SessionError::Exhausted)?;
         if self.nonce > 0 && self.nonce.is_multiple_of(self.rekey) {
             self.state.write().unwrap_or_else(PoisonError::into_inner).rekey_outgoing();
@@ -94,7 +95,7 @@ impl Sealer {
     }
 }
 
-/// Decrypts records in the order in which they were sealed.
+/// Decrypts records in the order in which they were encrypted.
 pub struct Opener {
     state: Shared,
     nonce: u64,
@@ -102,18 +103,18 @@ pub struct Opener {
 }
 
 impl Opener {
-    /// Opens `sealed` into the first bytes of `plain` and says how many those are; what follows them
-    /// there may be written over. With room for the whole record it is opened in place, and not
-    /// copied once more.
+    /// Decrypts `sealed` into the start of `plain` and returns the plaintext length. The rest of
+    /// `plain` may be overwritten. If `plain` is as large as the whole record, decryption happens
+    /// in place and saves a copy.
     ///
     /// # Errors
-    /// [`SessionError::Forged`] for everything but the next record of the other end.
+    /// [`SessionError::Forged`] unless `sealed` is the peer's next record, unmodified.
     ///
     /// # Panics
     /// If `plain` is shorter than the record's plaintext.
     pub fn open(&mut self, sealed: &[u8], plain: &mut [u8]) -> Result<usize, SessionError> {
         let bytes = sealed.len().checked_sub(TAG_BYTES).ok_or(SessionError::Forged)?;
-        assert!(plain.len() >= bytes, "the caller makes room for the record");
+        assert!(plain.len() >= bytes, "output buffer is too small for the record");
         let next = self.nonce.checked_add(1).ok_or(SessionError::Exhausted)?;
         if self.nonce > 0 && self.nonce.is_multiple_of(self.rekey) {
             self.state.write().unwrap_or_else(PoisonError::into_inner).rekey_incoming();

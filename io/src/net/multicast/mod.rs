@@ -1,4 +1,5 @@
-//! Announcements: UDP multicast on every chosen interface, whatever becomes of the interfaces.
+//! Sends and receives discovery announcements by UDP multicast, and tracks interfaces as they come
+//! and go.
 
 mod sockets;
 
@@ -20,7 +21,7 @@ use super::interfaces::{self, HostAddress, MulticastInterface};
 use super::shared::Shared;
 use crate::config::Patterns;
 
-/// Membership of the group on all chosen interfaces.
+/// Membership of the multicast group on all selected interfaces.
 pub(crate) struct Multicast {
     config: MulticastConfig,
     group: SocketAddrV4,
@@ -30,14 +31,14 @@ pub(crate) struct Multicast {
     ports: Mutex<BTreeMap<MulticastInterface, Port>>,
 }
 
-/// One chosen interface.
+/// The state of one selected interface.
 #[derive(Default)]
 struct Port {
-    /// Set while datagrams can be sent from there.
+    /// The sending socket, if it could be opened.
     sender: Option<Sender>,
-    /// Whether it is a member of the group there.
+    /// Whether the group has been joined on this interface.
     is_joined: bool,
-    /// The last thing that was said of it, so that only changes are said.
+    /// The last reported status, so that only changes are logged.
     said: Said,
 }
 
@@ -50,11 +51,11 @@ enum Said {
 }
 
 impl Multicast {
-    /// Joins the group on all chosen interfaces that are up, and goes on looking for them.
+    /// Joins the group on all selected interfaces and starts a task that tracks interface changes.
     ///
     /// # Errors
-    /// [`StartError::NotAGroup`], [`StartError::Multicast`], [`StartError::Interfaces`]. An
-    /// interface that does not work is not an error, it is tried again.
+    /// [`StartError::NotAGroup`], [`StartError::Multicast`] or [`StartError::Interfaces`]. A
+    /// failure on an individual interface is not an error and is retried.
     pub(crate) fn start(
         config: MulticastConfig,
         bind: IpAddr,
@@ -89,9 +90,12 @@ impl Multicast {
         self.ports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends on every chosen interface that works.
+    /// Sends a datagram on every working interface.
     pub(crate) fn send(&self, datagram: &Bytes) {
-        debug_assert!(datagram.len() <= DATAGRAM_BYTES_MAX, "core keeps datagrams short");
+        debug_assert!(
+            datagram.len() <= DATAGRAM_BYTES_MAX,
+            "the core never sends oversized datagrams"
+        );
         if datagram.len() > DATAGRAM_BYTES_MAX {
             self.shared.count(|c| c.datagrams_oversized += 1);
             return;
@@ -109,7 +113,7 @@ impl Multicast {
         }
     }
 
-    /// Says how an interface does, if that is news.
+    /// Reports the status of an interface if it has changed.
     fn say(&self, interface: &MulticastInterface, port: &mut Port, now: io::Result<()>) {
         let name = format!("{} ({})", interface.name, interface.ip);
         let said = now.as_ref().map_or_else(|e| Said::Failing(e.kind()), |()| Said::Works);
@@ -123,22 +127,22 @@ impl Multicast {
         });
     }
 
-    /// Receives, and follows the interfaces, until the transport stops.
+    /// Receives datagrams and polls the interfaces until the transport stops.
     async fn run(self: Arc<Self>, receiver: UdpSocket) {
         let mut poll = interval(self.config.poll.max(std::time::Duration::from_millis(10)));
         poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // One byte more than allowed, so that longer ones are noticed.
+        // One byte more than the limit, to detect oversized datagrams.
         let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
         loop {
             tokio::select! {
                 received = receiver.recv_from(&mut buffer) => match received {
                     Ok((bytes, from)) => self.receive(&buffer[..bytes], from),
-                    // A socket that fails must not keep the processor busy.
+                    // Avoid a busy loop if the socket keeps failing.
                     Err(_) => tokio::time::sleep(std::time::Duration::from_millis(10)).await,
                 },
                 _ = poll.tick() => match interfaces::list() {
                     Ok(now) => self.follow(&receiver, &now),
-                    Err(error) => tracing::debug!(%error, "interfaces cannot be listed"),
+                    Err(error) => tracing::debug!(%error, "cannot list network interfaces"),
                 },
                 () = self.shared.stopped() => return,
             }
@@ -163,7 +167,7 @@ impl Multicast {
         }
     }
 
-    /// Leaves interfaces that are gone, joins those that have come, tries again what failed.
+    /// Leaves the group on removed interfaces, joins it on new ones, and retries failed ones.
     fn follow(&self, receiver: &UdpSocket, now: &[HostAddress]) {
         let chosen: BTreeSet<MulticastInterface> =
             interfaces::for_multicast(now, self.bind, &self.filter);
@@ -172,9 +176,9 @@ impl Multicast {
             if chosen.contains(interface) {
                 return true;
             }
-            // An interface that is gone has taken its membership along: that error means nothing.
+            // This fails harmlessly if the interface was removed, which also ended its membership.
             let _ = sockets::leave(receiver, *self.group.ip(), interface.index);
-            // Loopback is not gone: it only stood in for a network that has come back.
+            // Loopback is deselected when a real network comes back, which is not worth reporting.
             if port.said != Said::Nothing && !interface.ip.is_loopback() {
                 let interface = format!("{} ({})", interface.name, interface.ip);
                 self.shared.trouble(Trouble::InterfaceGone { interface });
@@ -188,7 +192,7 @@ impl Multicast {
                 port.is_joined = joined.is_ok();
                 self.say(&interface, &mut port, joined);
             }
-            // Others may hear this node also where it hears none.
+            // Open the sender even if joining failed: peers may still receive our announcements.
             if port.sender.is_none() {
                 match Sender::open(&interface, &self.config) {
                     Ok(sender) => port.sender = Some(sender),
@@ -199,8 +203,8 @@ impl Multicast {
         }
     }
 
-    /// Becomes a member of the group there. The system allows a socket twenty interfaces or so: the bridges of
-    /// containers make room for a network.
+    /// Joins the group on `interface`. The OS allows about 20 memberships per socket, so if joining
+    /// fails on a physical network, a container bridge's membership is given up for it.
     fn join(
         &self,
         receiver: &UdpSocket,

@@ -1,4 +1,4 @@
-//! The sockets of multicast, and the options that they need.
+//! Creates and configures the multicast sockets.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket as StdUdpSocket};
@@ -9,24 +9,24 @@ use tokio::net::UdpSocket;
 use crate::net::config::MulticastConfig;
 use crate::net::interfaces::MulticastInterface;
 
-/// The one socket that receives. Several processes on a host may each have one.
+/// Opens the receiving socket. Several processes on a host can share its port.
 pub(super) fn receiver(group: SocketAddrV4) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;
     socket.set_reuse_address(true)?;
-    // Elsewhere than on Linux it takes this as well for several processes to share the port.
+    // Outside Linux, sharing the port also requires SO_REUSEPORT.
     #[cfg(all(unix, not(any(target_os = "linux", target_os = "android", target_os = "solaris"))))]
     socket.set_reuse_port(true)?;
-    // Linux delivers what any process of the host has joined, on any interface, unless told not to.
+    // By default Linux delivers datagrams for groups that any process has joined on any interface.
     #[cfg(target_os = "linux")]
     socket.set_multicast_all_v4(false)?;
-    // Bound to the group, not to all addresses: no unicast datagram of the port strays in here.
+    // Bind to the group address, so that unicast datagrams to this port are not received.
     let addr = if cfg!(unix) { *group.ip() } else { Ipv4Addr::UNSPECIFIED };
     socket.bind(&SocketAddr::from((addr, group.port())).into())?;
     socket.set_nonblocking(true)?;
     UdpSocket::from_std(socket.into())
 }
 
-/// Becomes a member on an interface; already to be one is fine.
+/// Joins the group on an interface. Succeeds if it is already joined.
 pub(super) fn join(receiver: &UdpSocket, group: Ipv4Addr, interface: u32) -> io::Result<()> {
     let interface = InterfaceIndexOrAddress::Index(interface);
     match SockRef::from(receiver).join_multicast_v4_n(&group, &interface) {
@@ -35,13 +35,13 @@ pub(super) fn join(receiver: &UdpSocket, group: Ipv4Addr, interface: u32) -> io:
     }
 }
 
-/// Ends the membership on an interface.
+/// Leaves the group on an interface.
 pub(super) fn leave(receiver: &UdpSocket, group: Ipv4Addr, interface: u32) -> io::Result<()> {
     let interface = InterfaceIndexOrAddress::Index(interface);
     SockRef::from(receiver).leave_multicast_v4_n(&group, &interface)
 }
 
-/// Sends from one interface.
+/// A socket that sends multicast datagrams on one interface.
 pub(super) struct Sender {
     socket: StdUdpSocket,
     local: SocketAddr,
@@ -56,7 +56,7 @@ impl Sender {
         socket.set_multicast_if_v4(&interface.ip)?;
         socket.set_multicast_ttl_v4(u32::from(config.ttl))?;
         socket.set_multicast_loop_v4(config.loopback || interface.ip.is_loopback())?;
-        // Its source tells the others where this node is.
+        // Peers learn this node's IP address from the datagram's source.
         socket.bind(&SocketAddr::from((interface.ip, 0)).into())?;
         socket.set_nonblocking(true)?;
         let socket: StdUdpSocket = socket.into();

@@ -1,4 +1,4 @@
-//! Records and packets, without sockets.
+//! Tests of record and packet framing, without sockets.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -11,7 +11,7 @@ use crate::net::handshake::Established;
 use crate::net::handshake::messages::{Initiator, Responder};
 use crate::net::handshake::session::{RECORD_BYTES_MAX, Session, SessionError, TAG_BYTES};
 
-/// Both ends of a channel.
+/// Runs a handshake and returns the sessions of both sides.
 fn sessions() -> (Session, Session) {
     let (initiator, hello) = Initiator::new(&credentials(), NodeId(1));
     let (responder, challenge) = Responder::challenge(&credentials(), NodeId(2), &hello).unwrap();
@@ -34,7 +34,7 @@ fn read_all(reader: &mut FrameReader) -> Result<Vec<Bytes>, FrameError> {
 }
 
 #[test]
-fn small_packets_share_a_record_and_long_ones_span_several() {
+fn small_packets_share_a_record_and_large_ones_span_several() {
     let (mut writer, mut reader) = direction();
     for n in 0..100_u8 {
         writer.push(&[n; 10]).unwrap();
@@ -60,7 +60,7 @@ fn small_packets_share_a_record_and_long_ones_span_several() {
 }
 
 #[test]
-fn a_packet_above_the_bound_is_refused_before_anything_is_written() {
+fn oversized_packet_is_rejected_before_writing() {
     let (mut writer, _) = direction();
     let error = writer.push(&vec![0; PACKET_BYTES_MAX + 1]).unwrap_err();
     assert_eq!(error, FrameError::PacketTooLong { bytes: PACKET_BYTES_MAX + 1 });
@@ -69,7 +69,7 @@ fn a_packet_above_the_bound_is_refused_before_anything_is_written() {
 }
 
 #[test]
-fn a_length_above_the_bound_is_refused_with_its_four_bytes() {
+fn oversized_length_prefix_is_rejected_immediately() {
     for claimed in [u32::MAX, u32::try_from(PACKET_BYTES_MAX).unwrap() + 1] {
         let mut packets = PacketReader::default();
         packets.feed(&claimed.to_be_bytes());
@@ -78,7 +78,7 @@ fn a_length_above_the_bound_is_refused_with_its_four_bytes() {
 }
 
 #[test]
-fn a_record_too_short_to_hold_anything_is_refused() {
+fn too_short_record_is_rejected() {
     for length in 0..=u16::try_from(TAG_BYTES).unwrap() {
         let (_, mut reader) = direction();
         reader.buffer().extend_from_slice(&length.to_be_bytes());
@@ -88,7 +88,7 @@ fn a_record_too_short_to_hold_anything_is_refused() {
 }
 
 #[test]
-fn a_replayed_a_dropped_and_a_swapped_record_are_found_out() {
+fn replayed_dropped_and_reordered_records_are_detected() {
     let record = |writer: &mut FrameWriter, text: &[u8]| {
         writer.push(text).unwrap();
         writer.flush().unwrap();
@@ -108,7 +108,7 @@ fn a_replayed_a_dropped_and_a_swapped_record_are_found_out() {
 }
 
 #[test]
-fn what_one_direction_sealed_the_same_direction_does_not_open() {
+fn reflected_record_is_rejected() {
     let (a, _) = sessions();
     let (mut writer, mut reader) = (FrameWriter::new(a.sealer), FrameReader::new(a.opener));
     writer.push(b"mirror").unwrap();
@@ -118,7 +118,7 @@ fn what_one_direction_sealed_the_same_direction_does_not_open() {
 }
 
 #[test]
-fn keys_are_replaced_on_both_ends_at_the_same_record_in_both_directions() {
+fn both_sides_rekey_at_the_same_record() {
     let (a, b) = sessions();
     let (a, b) = (a.rekey_every(3), b.rekey_every(3));
     let mut forth = (FrameWriter::new(a.sealer), FrameReader::new(b.opener));
@@ -135,7 +135,7 @@ fn keys_are_replaced_on_both_ends_at_the_same_record_in_both_directions() {
 }
 
 #[test]
-fn ends_that_replace_keys_at_different_records_do_not_understand_each_other() {
+fn mismatched_rekey_intervals_fail_authentication() {
     let (a, b) = sessions();
     let mut writer = FrameWriter::new(a.rekey_every(2).sealer);
     let mut reader = FrameReader::new(b.opener);
@@ -151,7 +151,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn packets_arrive_whole_and_in_order_however_they_are_cut(
+    fn packets_survive_arbitrary_fragmentation(
         packets in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..3000), 0..20),
         flushes in prop::collection::vec(any::<bool>(), 20),
         cut in 1_usize..5000,
@@ -174,7 +174,7 @@ proptest! {
     }
 
     #[test]
-    fn a_changed_byte_lets_through_only_what_was_sealed_before_it(
+    fn tampered_byte_delivers_only_earlier_packets(
         packets in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..200), 1..10),
         at in any::<prop::sample::Index>(),
         change in 1_u8..=255,
@@ -197,7 +197,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_never_panics_and_is_never_a_packet(
+    fn garbage_never_panics_or_yields_a_packet(
         chunks in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..2000), 0..20),
     ) {
         let (_, mut reader) = direction();
@@ -205,14 +205,14 @@ proptest! {
             reader.buffer().extend_from_slice(chunk);
             match reader.next_packet() {
                 Ok(None) => {}
-                Ok(Some(_)) => prop_assert!(false, "garbage was taken for a packet"),
+                Ok(Some(_)) => prop_assert!(false, "garbage was accepted as a packet"),
                 Err(_) => break,
             }
         }
     }
 
     #[test]
-    fn the_packet_decoder_never_holds_more_than_it_was_fed(
+    fn packet_reader_never_buffers_more_than_its_input(
         chunks in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..300), 0..50),
     ) {
         let mut packets = PacketReader::default();

@@ -1,4 +1,4 @@
-//! The handshake, without sockets.
+//! Tests of the handshake, without sockets.
 
 use std::time::Duration;
 
@@ -20,8 +20,8 @@ const B: NodeId = NodeId(0xb);
 
 type Outcome = Result<Established, HandshakeError>;
 
-/// Runs a handshake in which `on_the_way(message, bytes)` may change each of the four messages.
-/// A responder that refuses answers with a refusal, as the transport does.
+/// Runs a handshake in which `on_the_way(message, bytes)` may modify each of the four messages.
+/// Like the transport, the responder answers a failed proof with a refusal.
 fn exchange(
     initiators: &Credentials,
     responders: &Credentials,
@@ -52,7 +52,7 @@ fn is_refused(outcome: &Outcome) -> bool {
 }
 
 #[test]
-fn equal_credentials_give_a_channel_and_prove_the_ids() {
+fn equal_credentials_establish_a_session_and_exchange_ids() {
     let (initiated, responded) = exchange(&credentials(), &credentials(), |_, _| {});
     let (mut a, mut b) = (initiated.unwrap(), responded.unwrap());
     assert_eq!((a.peer, b.peer), (B, A));
@@ -68,7 +68,7 @@ fn equal_credentials_give_a_channel_and_prove_the_ids() {
 }
 
 #[test]
-fn equal_encryption_settings_fit_and_any_difference_in_them_is_refused() {
+fn any_difference_in_encryption_settings_is_rejected() {
     fn derive(settings: &EncryptionSettings) -> Credentials {
         Credentials::derive("group", "password", Some(settings))
     }
@@ -88,7 +88,7 @@ fn equal_encryption_settings_fit_and_any_difference_in_them_is_refused() {
 }
 
 #[test]
-fn whatever_differs_both_ends_refuse_alike() {
+fn both_sides_report_the_same_error_for_any_mismatch() {
     for (what, other) in wrong() {
         for (initiators, responders) in [(other, &credentials()), (&credentials(), other)] {
             let (initiated, responded) = exchange(initiators, responders, |_, _| {});
@@ -102,7 +102,7 @@ fn whatever_differs_both_ends_refuse_alike() {
 }
 
 #[test]
-fn a_man_in_the_middle_who_swaps_an_id_is_refused_by_both() {
+fn swapped_node_id_is_rejected_by_both_sides() {
     for message in [1, 2] {
         let (initiated, responded) = exchange(&credentials(), &credentials(), |n, bytes| {
             if n == message {
@@ -115,21 +115,21 @@ fn a_man_in_the_middle_who_swaps_an_id_is_refused_by_both() {
 }
 
 #[test]
-fn a_recorded_handshake_proves_nothing_a_second_time() {
+fn replayed_handshake_is_rejected() {
     let recorded = std::cell::RefCell::new(Vec::new());
     let (initiated, responded) = exchange(&credentials(), &credentials(), |_, bytes| {
         recorded.borrow_mut().push(bytes.to_vec());
     });
     assert!(initiated.is_ok() && responded.is_ok());
     let recorded = recorded.into_inner();
-    // To the responder: the initiator's messages again.
+    // Replay the initiator's messages to the responder.
     let (_, responded) = exchange(&credentials(), &credentials(), |n, bytes| {
         if n == 1 || n == 3 {
             bytes.copy_from_slice(&recorded[n - 1]);
         }
     });
     assert!(is_refused(&responded));
-    // To the initiator: the responder's.
+    // Replay the responder's messages to the initiator.
     let (initiated, _) = exchange(&credentials(), &credentials(), |n, bytes| {
         if n == 2 || n == 4 {
             bytes.copy_from_slice(&recorded[n - 1]);
@@ -139,8 +139,8 @@ fn a_recorded_handshake_proves_nothing_a_second_time() {
 }
 
 #[test]
-fn a_peer_that_only_mirrors_is_refused() {
-    // It returns the initiator's own element and confirmation.
+fn reflection_attack_is_rejected() {
+    // The attacker echoes the initiator's own messages.
     let (initiator, hello) = Initiator::new(&credentials(), A);
     let mut challenge = [0; CHALLENGE_BYTES];
     challenge[..HELLO_BYTES].copy_from_slice(&hello);
@@ -151,7 +151,7 @@ fn a_peer_that_only_mirrors_is_refused() {
 }
 
 #[test]
-fn elements_of_small_order_or_none_are_refused_like_a_wrong_password() {
+fn invalid_group_elements_fail_like_a_wrong_password() {
     let identity = {
         let mut bytes = [0; 32];
         bytes[0] = 1;
@@ -170,7 +170,7 @@ fn elements_of_small_order_or_none_are_refused_like_a_wrong_password() {
     }
 }
 
-/// What a listener sees of one handshake: the bytes of each direction.
+/// Returns the bytes of each direction of one handshake, as an eavesdropper sees them.
 async fn overheard(initiators: Credentials, responders: Credentials) -> (Vec<u8>, Vec<u8>) {
     async fn pump(
         mut from: impl AsyncReadExt + Unpin,
@@ -207,14 +207,14 @@ async fn overheard(initiators: Credentials, responders: Credentials) -> (Vec<u8>
 }
 
 #[tokio::test]
-async fn a_listener_sees_the_same_shape_whether_the_credentials_are_right_or_wrong() {
+async fn eavesdropper_cannot_distinguish_success_from_failure() {
     let right = overheard(credentials(), credentials()).await;
     assert_eq!(right.0.len(), HELLO_BYTES + PROOF_BYTES);
     assert_eq!(right.1.len(), CHALLENGE_BYTES + ANSWER_BYTES);
     for (what, other) in wrong() {
         let seen = overheard(credentials(), other.clone()).await;
         assert_eq!((seen.0.len(), seen.1.len()), (right.0.len(), right.1.len()), "{what}");
-        // What is not random is equal, and holds nothing but magic, version and id.
+        // The non-random part is identical and contains only magic, version and id.
         assert_eq!(seen.0[..HELLO_BYTES], right.0[..HELLO_BYTES], "{what}");
         assert_eq!(seen.1[..HELLO_BYTES], right.1[..HELLO_BYTES], "{what}");
         assert_ne!(seen.0[HELLO_BYTES..], right.0[HELLO_BYTES..], "{what}");
@@ -222,7 +222,7 @@ async fn a_listener_sees_the_same_shape_whether_the_credentials_are_right_or_wro
 }
 
 #[tokio::test]
-async fn nothing_of_two_handshakes_with_one_password_is_equal_but_magic_version_and_ids() {
+async fn handshakes_share_only_magic_version_and_ids() {
     let (one, two) = (
         overheard(credentials(), credentials()).await,
         overheard(credentials(), credentials()).await,
@@ -234,7 +234,7 @@ async fn nothing_of_two_handshakes_with_one_password_is_equal_but_magic_version_
 }
 
 #[tokio::test]
-async fn another_version_is_named_to_both_ends_whatever_follows_its_head() {
+async fn version_mismatch_is_reported_to_both_sides() {
     let (mut ours, mut theirs) = duplex(1024);
     let newer = async {
         let mut head = Vec::from(MAGIC);
@@ -262,14 +262,14 @@ async fn another_version_is_named_to_both_ends_whatever_follows_its_head() {
 }
 
 #[tokio::test]
-async fn what_is_no_node_is_found_out_by_its_first_bytes() {
+async fn foreign_protocol_is_detected_by_its_header() {
     let (mut ours, mut theirs) = duplex(1024);
     theirs.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     let responded = respond(&mut ours, &credentials(), B).await;
     assert!(matches!(responded, Err(HandshakeError::NotQuorate)));
 }
 
-/// Plays one end with bytes of its own choice, then hangs up.
+/// Sends arbitrary bytes as one side of the handshake, then disconnects.
 async fn play(mut stream: DuplexStream, bytes: Vec<u8>) {
     let _ = stream.write_all(&bytes).await;
     let _ = stream.shutdown().await;
@@ -280,7 +280,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn one_changed_bit_anywhere_is_never_accepted_by_both_ends(
+    fn flipped_bit_is_never_accepted_by_both_sides(
         message in 1_usize..=4,
         at in any::<prop::sample::Index>(),
         bit in 0_u8..8,
@@ -291,14 +291,15 @@ proptest! {
                 bytes[at] ^= 1 << bit;
             }
         });
-        // Who receives the changed message, or what follows from it, refuses. The responder is
-        // done when its answer is on the way, so only the initiator can notice a change of that.
+        // The side that receives the modified message, or one derived from it, rejects the
+        // handshake. The responder is done once it sends message 4, so only the initiator can
+        // detect a change to that one.
         prop_assert!(initiated.is_err());
         prop_assert!(message == 4 || responded.is_err());
     }
 
     #[test]
-    fn garbage_and_truncated_messages_end_the_handshake_and_never_panic(
+    fn garbage_and_truncated_messages_fail_without_panic(
         prefix in 0_usize..=HELLO_BYTES + PROOF_BYTES,
         garbage in prop::collection::vec(any::<u8>(), 0..300),
     ) {
@@ -311,14 +312,14 @@ proptest! {
             let (mut ours, theirs) = duplex(2048);
             let playing = tokio::spawn(play(theirs, bytes.clone()));
             let responded = timeout(PATIENCE, respond(&mut ours, &credentials(), B)).await;
-            assert!(responded.expect("it ends").is_err());
+            assert!(responded.expect("the handshake terminates").is_err());
             drop(ours);
             playing.await.unwrap();
 
             let (mut ours, theirs) = duplex(2048);
             let playing = tokio::spawn(play(theirs, bytes));
             let initiated = timeout(PATIENCE, initiate(&mut ours, &credentials(), A)).await;
-            assert!(initiated.expect("it ends").is_err());
+            assert!(initiated.expect("the handshake terminates").is_err());
             drop(ours);
             playing.await.unwrap();
         });

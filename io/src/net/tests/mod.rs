@@ -1,4 +1,5 @@
-//! Tests of the parts together: real sockets on loopback, or in network namespaces.
+//! Networking tests and their shared helpers. Most use real sockets on loopback or in network
+//! namespaces.
 
 mod frames;
 mod handshake;
@@ -20,10 +21,10 @@ use tokio::time::timeout;
 
 use super::{Credentials, EncryptionSettings, NetConfig, NetEvent, NetLimits, Transport};
 
-/// Longer than anything here takes on a busy machine; a test that waits so long has failed.
+/// A timeout that is generous even on a busy machine. Reaching it fails the test.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The credentials that most tests use: deriving is slow on purpose, so it is done once.
+/// The credentials of most tests. Cached, because key derivation is deliberately slow.
 fn credentials() -> Credentials {
     static CREDENTIALS: OnceLock<Credentials> = OnceLock::new();
     CREDENTIALS.get_or_init(|| Credentials::derive("group", "password", None)).clone()
@@ -46,13 +47,13 @@ fn wrong() -> &'static [(&'static str, Credentials)] {
     })
 }
 
-/// A transport, and what it says.
+/// A transport and its event channel.
 struct Peer {
     net: Transport,
     events: mpsc::Receiver<NetEvent>,
 }
 
-/// On 127.0.0.1, at any free port, without multicast.
+/// A configuration for any free port on 127.0.0.1, without multicast.
 fn config() -> NetConfig {
     NetConfig {
         bind: IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -73,7 +74,7 @@ impl Peer {
         self.net.local_addr()
     }
 
-    /// The next event that holds.
+    /// Returns the next event that is not stale.
     async fn event(&mut self) -> NetEvent {
         loop {
             let event = timeout(PATIENCE, self.events.recv()).await.expect("an event in time");
@@ -84,7 +85,7 @@ impl Peer {
         }
     }
 
-    /// The next event that is no trouble.
+    /// Returns the next event, skipping notices.
     async fn news(&mut self) -> NetEvent {
         loop {
             match self.event().await {
@@ -108,13 +109,13 @@ impl Peer {
         }
     }
 
-    /// Whether nothing but trouble is said for a moment.
+    /// Whether no event other than a notice arrives within 200 ms.
     async fn is_quiet(&mut self) -> bool {
         timeout(Duration::from_millis(200), self.news()).await.is_err()
     }
 }
 
-/// Two transports and a link between them: the first has dialled.
+/// Starts two transports and links them. The first one dials.
 async fn linked() -> (Peer, LinkId, Peer, LinkId) {
     let (mut a, mut b) = (Peer::start(config(), 1), Peer::start(config(), 2));
     a.net.dial(b.addr());
@@ -125,7 +126,7 @@ async fn linked() -> (Peer, LinkId, Peer, LinkId) {
     (a, at_a, b, at_b)
 }
 
-/// Node 1, with no room for packets that wait, and its link to a node 2 that reads nothing from then on.
+/// Starts node 1 with a minimal write queue and links it to a node 2 that never reads.
 async fn unread() -> (Peer, LinkId, TcpStream) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let limits =

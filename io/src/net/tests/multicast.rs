@@ -1,4 +1,4 @@
-//! Multicast on the loopback interface.
+//! Tests of multicast on the loopback interface.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::{Peer, config};
 use crate::config::{AddressPattern, Patterns};
 use crate::net::{MulticastConfig, NetConfig, NetEvent};
 
-/// A group of its own for each test of each process: they run at the same time.
+/// Returns a group that is unique per test and process, because tests run concurrently.
 fn group(test: u8) -> MulticastConfig {
     let [.., high, low] = std::process::id().to_be_bytes();
     let group = Ipv4Addr::new(239, 128 + test, high, low);
@@ -32,7 +32,7 @@ async fn datagram(peer: &mut Peer) -> Bytes {
     }
 }
 
-/// A stranger's socket, whose datagrams stay on the loopback interface.
+/// Opens a plain UDP socket that multicasts on the loopback interface.
 fn stranger() -> UdpSocket {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     SockRef::from(&socket).set_multicast_if_v4(&Ipv4Addr::LOCALHOST).unwrap();
@@ -40,7 +40,7 @@ fn stranger() -> UdpSocket {
 }
 
 #[tokio::test]
-async fn several_nodes_of_one_host_all_get_what_each_of_the_others_sends() {
+async fn nodes_on_one_host_receive_each_others_datagrams() {
     let group = group(1);
     let mut nodes: Vec<Peer> = (1..=4).map(|n| node(&group, n)).collect();
     for sender in 0..nodes.len() {
@@ -53,12 +53,12 @@ async fn several_nodes_of_one_host_all_get_what_each_of_the_others_sends() {
         }
     }
     for node in &mut nodes {
-        assert!(node.is_quiet().await, "nobody gets a datagram twice, or its own");
+        assert!(node.is_quiet().await, "a node received a duplicate or its own datagram");
     }
 }
 
 #[tokio::test]
-async fn other_groups_on_the_same_port_are_not_heard() {
+async fn other_groups_on_the_same_port_are_not_received() {
     let ours = group(2);
     let theirs = MulticastConfig { group: Ipv4Addr::new(239, 1, 77, 200), ..ours.clone() };
     let (mut a, mut b, c) = (node(&ours, 1), node(&theirs, 2), node(&ours, 3));
@@ -68,7 +68,7 @@ async fn other_groups_on_the_same_port_are_not_heard() {
 }
 
 #[tokio::test]
-async fn datagrams_above_the_bound_are_dropped_and_counted() {
+async fn oversized_datagrams_are_dropped_and_counted() {
     let group = group(3);
     let mut a = node(&group, 1);
     let stranger = stranger();
@@ -81,7 +81,7 @@ async fn datagrams_above_the_bound_are_dropped_and_counted() {
 }
 
 #[tokio::test]
-async fn only_trusted_addresses_are_heard() {
+async fn untrusted_sources_are_dropped() {
     let trusted = Patterns(vec![AddressPattern::parse("10.0.0.*").unwrap()]);
     let distrustful = MulticastConfig { trusted, ..group(4) };
     let (mut a, mut b) = (node(&distrustful, 1), node(&group(4), 2));
@@ -92,7 +92,7 @@ async fn only_trusted_addresses_are_heard() {
 }
 
 #[tokio::test]
-async fn a_flood_that_nobody_takes_is_dropped_and_memory_stays_bounded() {
+async fn flood_is_dropped_when_the_event_channel_is_full() {
     let group = group(5);
     let a = node(&group, 1);
     let stranger = stranger();

@@ -1,7 +1,7 @@
-//! Hosts of their own: network namespaces with a wire between them, made and removed by the test.
+//! Tests with two simulated hosts: network namespaces connected by a veth pair.
 //!
-//! They need root and the `ip` command. Where those are missing the tests fail: a test that is
-//! skipped shows nothing.
+//! They require root and the `ip` command. If run without them, they fail rather than pass
+//! silently.
 
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr};
@@ -32,7 +32,7 @@ fn ip(arguments: &str) {
     );
 }
 
-/// Two namespaces, each with one end of a wire.
+/// Two network namespaces connected by a veth pair.
 struct Wire {
     name: String,
 }
@@ -56,7 +56,7 @@ impl Wire {
         format!("{}b", self.name)
     }
 
-    /// Makes the wire, both ends with an address and up.
+    /// Creates the veth pair, assigns the addresses and brings both ends up.
     fn plug(&self) {
         let (a, b) = (self.a(), self.b());
         ip(&format!("link add eth0 netns {a} type veth peer name eth0 netns {b}"));
@@ -66,7 +66,7 @@ impl Wire {
         }
     }
 
-    /// Removes the wire and both interfaces.
+    /// Deletes the veth pair.
     fn unplug(&self) {
         ip(&format!("-n {} link delete eth0", self.a()));
     }
@@ -80,8 +80,8 @@ impl Drop for Wire {
     }
 }
 
-/// A node in a namespace, on a thread of its own that has entered it. Multicasts ten times a
-/// second, and passes on what it hears.
+/// A transport on a dedicated thread inside a namespace. It multicasts ten times per second and
+/// forwards its events.
 struct Remote {
     heard: Receiver<NetEvent>,
     stop: Option<Sender<()>>,
@@ -106,14 +106,15 @@ impl Remote {
         let (stop, stopped) = channel();
         let thread = thread::spawn(move || {
             enter(&namespace);
-            // One thread: every socket is made in the namespace that it has entered.
+            // A single-threaded runtime, so that all sockets are created in this thread's
+            // namespace.
             let runtime = Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(chat(node, config, &events, &stopped));
         });
         Self { heard, stop: Some(stop), thread: Some(thread) }
     }
 
-    /// Waits for an event that fits.
+    /// Waits for an event that satisfies `fits`.
     fn wait_for(&self, what: &str, fits: impl Fn(&NetEvent) -> bool) {
         let until = Instant::now() + PATIENCE;
         loop {
@@ -128,12 +129,12 @@ impl Remote {
     fn hears(&self, host: &str) {
         let expected: IpAddr = host.parse().unwrap();
         self.wait_for(
-            &format!("a datagram of {host}"),
+            &format!("a datagram from {host}"),
             |event| matches!(event, NetEvent::Datagram { from, .. } if from.ip() == expected),
         );
     }
 
-    /// Forgets what has been heard up to now.
+    /// Discards all events received so far.
     fn forget(&self) {
         while self.heard.try_recv().is_ok() {}
     }
@@ -167,7 +168,7 @@ async fn chat(node: u128, config: NetConfig, events: &Sender<NetEvent>, stopped:
 
 #[test]
 #[ignore = "needs root; run by tests/system.sh"]
-fn multicast_goes_on_after_an_interface_was_down_and_after_it_was_made_anew() {
+fn multicast_resumes_after_an_interface_is_down_or_recreated() {
     let wire = Wire::new("m");
     let a = Remote::start(wire.a(), 1, config());
     let b = Remote::start(wire.b(), 2, config());
@@ -175,7 +176,7 @@ fn multicast_goes_on_after_an_interface_was_down_and_after_it_was_made_anew() {
     b.hears(A);
 
     ip(&format!("-n {} link set eth0 down", wire.a()));
-    a.wait_for("the interface's end", |e| {
+    a.wait_for("the interface to go down", |e| {
         matches!(e, NetEvent::Trouble(Trouble::InterfaceGone { .. }))
     });
     ip(&format!("-n {} link set eth0 up", wire.a()));
@@ -184,7 +185,7 @@ fn multicast_goes_on_after_an_interface_was_down_and_after_it_was_made_anew() {
     b.hears(A);
 
     wire.unplug();
-    a.wait_for("the interface's end", |e| {
+    a.wait_for("the interface to go down", |e| {
         matches!(e, NetEvent::Trouble(Trouble::InterfaceGone { .. }))
     });
     a.forget();
@@ -196,7 +197,7 @@ fn multicast_goes_on_after_an_interface_was_down_and_after_it_was_made_anew() {
 
 #[test]
 #[ignore = "needs root; run by tests/system.sh"]
-fn an_interface_that_comes_and_goes_between_two_looks_is_joined_again() {
+fn interface_that_flaps_between_polls_is_rejoined() {
     let wire = Wire::new("q");
     let a = Remote::start(wire.a(), 1, config());
     let b = Remote::start(wire.b(), 2, config());
@@ -227,7 +228,7 @@ fn an_interface_that_comes_and_goes_between_two_looks_is_joined_again() {
 
 #[test]
 #[ignore = "needs root; run by tests/system.sh"]
-fn a_node_that_starts_before_its_interface_is_there_finds_it_later() {
+fn interface_added_after_startup_is_joined() {
     let wire = Wire::new("l");
     wire.unplug();
     let a = Remote::start(wire.a(), 1, config());
@@ -239,7 +240,7 @@ fn a_node_that_starts_before_its_interface_is_there_finds_it_later() {
 
 #[test]
 #[ignore = "needs root; run by tests/system.sh"]
-fn a_node_on_all_addresses_advertises_the_one_that_others_reach() {
+fn wildcard_bind_advertises_the_reachable_address() {
     let wire = Wire::new("d");
     let (a, b) = (wire.a(), wire.b());
     let at_a = thread::spawn(move || {
@@ -262,7 +263,7 @@ fn a_node_on_all_addresses_advertises_the_one_that_others_reach() {
 }
 
 impl Remote {
-    /// A thread in a namespace that dials until there is a link.
+    /// Spawns a thread in `namespace` that dials until a link is up.
     fn dialling(namespace: String, to: std::net::SocketAddr) -> JoinHandle<()> {
         thread::spawn(move || {
             enter(&namespace);
@@ -289,7 +290,7 @@ impl Remote {
 
 #[test]
 #[ignore = "needs root; run by tests/system.sh"]
-fn a_host_that_is_not_there_is_unreachable_after_the_connect_timeout() {
+fn absent_host_is_unreachable_after_the_connect_timeout() {
     let wire = Wire::new("t");
     let a = wire.a();
     let dialling = thread::spawn(move || {

@@ -1,4 +1,4 @@
-//! What is counted of links.
+//! Tests of the per-peer traffic counters.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::net::NetEvent;
 
 fn of(peer: &Peer, other: u128) -> Traffic {
     let told = peer.net.traffic().into_iter().find(|(node, _)| *node == NodeId(other));
-    told.expect("there was a link to it").1
+    told.expect("counters exist for the peer").1
 }
 
 fn alive() -> Bytes {
@@ -21,7 +21,7 @@ fn alive() -> Bytes {
 }
 
 #[tokio::test]
-async fn both_ends_count_the_same_by_kind_and_go_on_counting_over_the_next_link() {
+async fn both_sides_count_by_kind_across_reconnects() {
     let (mut a, at_a, mut b, at_b) = linked().await;
     let request: Bytes = encode_packet(&Packet::Request { id: 1, request: Request::Leave }).into();
     for _ in 0..10 {
@@ -51,7 +51,7 @@ async fn both_ends_count_the_same_by_kind_and_go_on_counting_over_the_next_link(
 }
 
 #[tokio::test]
-async fn what_a_silent_peer_does_not_take_waits_and_is_lost_with_its_link() {
+async fn packets_for_a_stalled_peer_count_as_queued_then_dropped() {
     let (mut a, link, _unread) = unread().await;
     let packet = Bytes::from(vec![5; 1024 * 1024]);
     let (mut handed_over, mut waited) = (0, 0);

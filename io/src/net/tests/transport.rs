@@ -1,4 +1,4 @@
-//! Transports on 127.0.0.1.
+//! Tests of the transport on 127.0.0.1.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -31,9 +31,9 @@ async fn packets_of_all_lengths_arrive_in_order_in_both_directions() {
 }
 
 #[tokio::test]
-async fn a_close_delivers_what_was_sent_and_only_the_other_end_hears_of_it() {
+async fn close_flushes_the_queue_and_notifies_only_the_peer() {
     let (mut a, at_a, mut b, at_b) = linked().await;
-    // Bytes that the closing end will never read must not cost the other end our last ones.
+    // Unread data at the closing side must not make the peer lose the last packets.
     b.net.send(at_b, vec![1; 3_000_000].into());
     for n in 100..200_u8 {
         a.net.send(at_a, vec![n; 10_000].into());
@@ -48,7 +48,7 @@ async fn a_close_delivers_what_was_sent_and_only_the_other_end_hears_of_it() {
 }
 
 #[tokio::test]
-async fn events_that_wait_while_their_link_is_closed_do_not_hold() {
+async fn queued_events_of_a_closed_link_are_stale() {
     let (mut a, at_a, b, at_b) = linked().await;
     b.net.send(at_b, Bytes::from_static(b"one"));
     b.net.close(at_b);
@@ -61,7 +61,7 @@ async fn events_that_wait_while_their_link_is_closed_do_not_hold() {
 }
 
 #[tokio::test]
-async fn whatever_credentials_differ_both_ends_say_the_same_and_later_dials_succeed() {
+async fn wrong_credentials_are_rejected_and_later_dials_succeed() {
     let mut b = Peer::start(config(), 2);
     for (what, other) in wrong() {
         let mut a = Peer::start(NetConfig { credentials: other.clone(), ..config() }, 1);
@@ -73,7 +73,7 @@ async fn whatever_credentials_differ_both_ends_say_the_same_and_later_dials_succ
             "{what}: {refused:?}"
         );
         assert!(matches!(b.news().await, NetEvent::PeerRefused { .. }), "{what}");
-        assert!(a.is_quiet().await && b.is_quiet().await, "{what}: nothing more is said");
+        assert!(a.is_quiet().await && b.is_quiet().await, "{what}: unexpected further events");
     }
     let mut a = Peer::start(config(), 1);
     a.net.dial(b.addr());
@@ -81,7 +81,7 @@ async fn whatever_credentials_differ_both_ends_say_the_same_and_later_dials_succ
     assert_eq!(b.link_up().await.1, NodeId(1));
 }
 
-/// Passes one connection on and counts the bytes of each direction.
+/// Proxies one connection and counts the bytes in each direction.
 async fn tap(listener: TcpListener, to: SocketAddr) -> (u64, u64) {
     let (mut near, _) = listener.accept().await.unwrap();
     let mut far = TcpStream::connect(to).await.unwrap();
@@ -89,7 +89,7 @@ async fn tap(listener: TcpListener, to: SocketAddr) -> (u64, u64) {
 }
 
 #[tokio::test]
-async fn on_the_wire_a_refusal_has_the_length_of_a_success() {
+async fn rejection_and_success_have_the_same_length_on_the_wire() {
     let mut seen = Vec::new();
     let all = std::iter::once(credentials()).chain(wrong().iter().map(|(_, c)| c.clone()));
     for credentials in all {
@@ -109,7 +109,7 @@ async fn on_the_wire_a_refusal_has_the_length_of_a_success() {
 }
 
 #[tokio::test]
-async fn a_node_of_another_version_is_named_on_both_sides() {
+async fn version_mismatch_is_reported_on_both_sides() {
     let mut b = Peer::start(config(), 2);
     let mut stream = TcpStream::connect(b.addr()).await.unwrap();
     let mut hello = Initiator::new(&credentials(), NodeId(1)).1;
@@ -129,13 +129,13 @@ async fn a_node_of_another_version_is_named_on_both_sides() {
     b.net.dial(newer.local_addr().unwrap());
     let (mut stream, _) = newer.accept().await.unwrap();
     stream.write_all(&hello[..6]).await.unwrap();
-    // Once a minute for one address: it has been said. The dial comes to nothing all the same.
+    // The notice is rate-limited per address and not repeated, but the dial still fails.
     let failed = b.news().await;
     assert!(matches!(failed, NetEvent::DialFailed { error: DialError::Unreachable, .. }));
 }
 
 #[tokio::test]
-async fn a_closed_port_is_unreachable_at_once_and_can_be_dialled_again() {
+async fn closed_port_fails_immediately_and_can_be_redialed() {
     let closed = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap().local_addr().unwrap();
     let mut a = Peer::start(config(), 1);
     for _ in 0..3 {
@@ -147,13 +147,13 @@ async fn a_closed_port_is_unreachable_at_once_and_can_be_dialled_again() {
         );
         assert!(
             before.elapsed() < NetLimits::default().connect_timeout,
-            "no time-out is waited for"
+            "the dial waited for the connect timeout"
         );
     }
 }
 
 #[tokio::test]
-async fn a_silent_peer_is_unreachable_after_the_handshakes_deadline() {
+async fn silent_peer_is_unreachable_after_the_handshake_timeout() {
     let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let limits = NetLimits { handshake_timeout: Duration::from_millis(100), ..Default::default() };
     let mut a = Peer::start(NetConfig { limits, ..config() }, 1);
@@ -162,7 +162,7 @@ async fn a_silent_peer_is_unreachable_after_the_handshakes_deadline() {
 }
 
 #[tokio::test]
-async fn a_node_that_dials_itself_finds_out() {
+async fn self_dial_is_detected() {
     let mut a = Peer::start(config(), 1);
     let me = a.addr();
     a.net.dial(me);
@@ -170,16 +170,16 @@ async fn a_node_that_dials_itself_finds_out() {
     assert!(
         matches!(failed, NetEvent::DialFailed { addr, error: DialError::Myself } if addr == me)
     );
-    assert!(a.is_quiet().await, "the dialled end says nothing");
+    assert!(a.is_quiet().await, "the accepting side reports nothing");
 }
 
 #[tokio::test]
-async fn a_copy_of_a_node_in_another_process_is_named_on_both_sides() {
+async fn duplicate_node_id_is_reported_on_both_sides() {
     let (mut a, mut b) = (Peer::start(config(), 1), Peer::start(config(), 1));
     b.net.dial(a.addr());
     let same_process = b.event().await;
     assert!(matches!(same_process, NetEvent::DialFailed { error: DialError::Myself, .. }));
-    // Deriving anew is what another process does.
+    // Deriving the credentials again gives a new process id, as in another process.
     let credentials = Credentials::derive("group", "password", None);
     let mut copy = Peer::start(NetConfig { credentials, ..config() }, 1);
     copy.net.dial(a.addr());
@@ -189,13 +189,13 @@ async fn a_copy_of_a_node_in_another_process_is_named_on_both_sides() {
         assert_eq!(
             peer.link_up().await.1,
             NodeId(1),
-            "which of them is the old one is not for here"
+            "the link comes up; the core decides which node is outdated"
         );
     }
 }
 
 #[tokio::test]
-async fn dials_to_one_address_at_one_time_are_answered_together() {
+async fn concurrent_dials_to_one_address_are_merged() {
     let mut b = Peer::start(config(), 2);
     let mut a = Peer::start(config(), 1);
     for _ in 0..10 {
@@ -205,11 +205,15 @@ async fn dials_to_one_address_at_one_time_are_answered_together() {
     b.link_up().await;
     assert!(a.is_quiet().await && b.is_quiet().await);
     a.net.dial(b.addr());
-    assert_eq!(a.link_up().await.0.0, 2, "an answered dial may be repeated; ids are not reused");
+    assert_eq!(
+        a.link_up().await.0.0,
+        2,
+        "a completed dial can be repeated, and link ids are not reused"
+    );
 }
 
 #[test]
-fn a_preferred_port_is_tried_first_where_it_may_be_taken() {
+fn preferred_port_is_tried_first_if_in_range() {
     let order = |preferred, auto| {
         let config = NetConfig {
             port: 2434,
@@ -222,13 +226,21 @@ fn a_preferred_port_is_tried_first_where_it_may_be_taken() {
     };
     assert_eq!(order(None, true), [2434, 2435, 2436]);
     assert_eq!(order(Some(2436), true), [2436, 2434, 2435]);
-    assert_eq!(order(Some(2437), true), [2434, 2435, 2436], "of another configuration");
-    assert_eq!(order(Some(2436), false), [2434], "the one that was asked for");
+    assert_eq!(
+        order(Some(2437), true),
+        [2434, 2435, 2436],
+        "a preferred port outside the range is ignored"
+    );
+    assert_eq!(
+        order(Some(2436), false),
+        [2434],
+        "without auto-increment only the configured port is used"
+    );
 }
 
 #[tokio::test]
-async fn the_next_port_is_taken_when_one_is_taken_and_an_error_names_the_range() {
-    // Some run of three free ports; another test may take one in between, so try several times.
+async fn port_auto_increments_and_the_error_names_the_range() {
+    // This needs three consecutive free ports. Another test may take one, so retry.
     for _ in 0..50 {
         let first = Peer::start(config(), 1);
         let port = first.addr().port();
@@ -256,7 +268,7 @@ async fn the_next_port_is_taken_when_one_is_taken_and_an_error_names_the_range()
 }
 
 #[tokio::test]
-async fn a_port_is_free_again_as_soon_as_a_transport_with_links_has_shut_down() {
+async fn port_can_be_rebound_immediately_after_shutdown() {
     let (a, _, b, _) = linked().await;
     let addr = b.addr();
     b.net.shutdown().await;
@@ -268,7 +280,7 @@ async fn a_port_is_free_again_as_soon_as_a_transport_with_links_has_shut_down() 
 }
 
 #[tokio::test]
-async fn dialled_connections_come_from_the_allowed_ports() {
+async fn outgoing_connections_use_the_allowed_ports() {
     let first = config();
     let free = Peer::start(first, 9).addr().port();
     let ports = free..=free.saturating_add(20);
@@ -282,7 +294,7 @@ async fn dialled_connections_come_from_the_allowed_ports() {
 }
 
 #[tokio::test]
-async fn an_address_of_no_interface_cannot_be_bound_and_the_error_says_so() {
+async fn binding_a_foreign_address_fails() {
     let (sender, _events) = tokio::sync::mpsc::channel(16);
     let config = NetConfig { bind: "192.0.2.1".parse().unwrap(), ..config() };
     let error = Transport::start(config, NodeId(1), sender).err().unwrap();
@@ -290,7 +302,7 @@ async fn an_address_of_no_interface_cannot_be_bound_and_the_error_says_so() {
 }
 
 #[tokio::test]
-async fn the_public_address_is_advertised_with_the_bound_port_unless_it_has_its_own() {
+async fn public_address_defaults_to_the_bound_port() {
     let public = |port| crate::net::PublicAddress { ip: "198.51.100.7".parse().unwrap(), port };
     let a = Peer::start(NetConfig { public_address: Some(public(None)), ..config() }, 1);
     assert_eq!(a.net.advertised_addr().to_string(), format!("198.51.100.7:{}", a.addr().port()));
@@ -301,7 +313,7 @@ async fn the_public_address_is_advertised_with_the_bound_port_unless_it_has_its_
 }
 
 #[tokio::test]
-async fn a_peer_that_does_not_read_loses_its_link_and_holds_bounded_memory() {
+async fn stalled_peer_is_disconnected_with_bounded_memory() {
     let (mut a, link, _unread) = unread().await;
     let packet = Bytes::from(vec![7; 1024 * 1024]);
     let mut sent = 0;
@@ -321,9 +333,9 @@ async fn a_peer_that_does_not_read_loses_its_link_and_holds_bounded_memory() {
     assert_eq!(a.net.counters().links_slow, 1);
 }
 
-/// Both ends are well, and have much to say to each other.
+/// Both peers are healthy; the queue is just temporarily large.
 #[tokio::test]
-async fn a_burst_of_large_answers_ends_no_link_and_holds_nothing_else_up() {
+async fn burst_of_large_responses_neither_closes_nor_blocks_the_link() {
     let (a, at_a, mut b, _) = linked().await;
     let answer = wire::encode_packet(&Packet::SqlReply {
         id: 7,
@@ -337,19 +349,19 @@ async fn a_burst_of_large_answers_ends_no_link_and_holds_nothing_else_up() {
     a.net.send(at_a, alive.clone());
     let mut came = Vec::new();
     while came.len() < 41 {
-        let NetEvent::Packet { bytes, .. } = b.news().await else { panic!("the link has ended") };
+        let NetEvent::Packet { bytes, .. } = b.news().await else { panic!("the link was closed") };
         came.push(bytes);
     }
-    let at = came.iter().position(|bytes| *bytes == alive).expect("it came");
-    assert!(at < 5, "{at} answers before it");
+    let at = came.iter().position(|bytes| *bytes == alive).expect("the heartbeat arrived");
+    assert!(at < 5, "{at} responses arrived before the heartbeat");
     assert!(came.iter().enumerate().all(|(n, bytes)| n == at || *bytes == answer));
 }
 
-/// A copy that is fetched takes as long as it takes.
+/// A snapshot transfer can saturate the link for a long time.
 #[tokio::test]
-async fn answers_have_their_turn_while_much_else_is_on_its_way() {
+async fn responses_are_not_starved_by_priority_traffic() {
     let (a, at_a, mut b, _) = linked().await;
-    // Nothing of it is told apart from a copy's parts.
+    // These packets have the same priority as snapshot chunks.
     let part = Bytes::from(vec![200; 256 * 1024]);
     for _ in 0..400 {
         a.net.send(at_a, part.clone());
@@ -361,18 +373,18 @@ async fn answers_have_their_turn_while_much_else_is_on_its_way() {
     while b.packet().await != answer {
         before += 1;
     }
-    assert!(before < 100, "{before} parts before it");
+    assert!(before < 100, "{before} chunks arrived before the response");
 }
 
 #[tokio::test]
-async fn a_packet_above_the_bound_ends_the_link_instead_of_being_skipped() {
+async fn oversized_packet_closes_the_link() {
     let (mut a, at_a, mut b, _) = linked().await;
     a.net.send(at_a, vec![0; PACKET_BYTES_MAX + 1].into());
     assert!(matches!(a.news().await, NetEvent::LinkDown { .. }));
     assert!(matches!(b.news().await, NetEvent::LinkDown { .. }));
 }
 
-/// A raw connection to `peer` with a completed handshake.
+/// Opens a raw connection to `peer` and completes the handshake.
 async fn raw_link(peer: &mut Peer) -> (TcpStream, Established) {
     let mut stream = TcpStream::connect(peer.addr()).await.unwrap();
     let established = initiate(&mut stream, &credentials(), NodeId(7)).await.unwrap();
@@ -381,7 +393,7 @@ async fn raw_link(peer: &mut Peer) -> (TcpStream, Established) {
 }
 
 #[tokio::test]
-async fn garbage_forged_replayed_and_truncated_records_cost_the_link_and_nothing_else() {
+async fn invalid_records_close_only_their_own_link() {
     let mut b = Peer::start(config(), 2);
     let (mut steady, mut good) = raw_link(&mut b).await;
     for attack in 0..4 {
@@ -408,11 +420,11 @@ async fn garbage_forged_replayed_and_truncated_records_cost_the_link_and_nothing
     let mut record = vec![0, 4 + 1 + 16];
     good.session.sealer.seal(&[0, 0, 0, 1, 5], &mut record).unwrap();
     steady.write_all(&record).await.unwrap();
-    assert_eq!(b.packet().await, [5][..], "another link goes on");
+    assert_eq!(b.packet().await, [5][..], "other links are unaffected");
 }
 
 #[tokio::test]
-async fn half_open_connections_are_bounded_and_end_at_their_deadline() {
+async fn half_open_connections_are_limited_and_time_out() {
     let limits = NetLimits {
         half_open_max: 8,
         half_open_per_source_max: 8,
@@ -432,7 +444,7 @@ async fn half_open_connections_are_bounded_and_end_at_their_deadline() {
         sleep(Duration::from_millis(5)).await;
     }
     assert!(most <= 8);
-    // Those inside are thrown out in the end, and others get in.
+    // The admitted connections eventually time out, which frees their slots.
     let mut left = vec![0; 1];
     for stream in &mut idle {
         let end = timeout(PATIENCE, stream.read(&mut left)).await.expect("closed in time");
@@ -445,7 +457,7 @@ async fn half_open_connections_are_bounded_and_end_at_their_deadline() {
 }
 
 #[tokio::test]
-async fn a_guesser_is_slowed_down_and_a_member_at_its_address_is_not() {
+async fn password_guessing_is_throttled_without_delaying_valid_peers() {
     let limits = NetLimits {
         penalty_first: Duration::from_secs(30),
         penalty_max: Duration::from_secs(30),
@@ -461,7 +473,7 @@ async fn a_guesser_is_slowed_down_and_a_member_at_its_address_is_not() {
         stream.read_exact(&mut challenge).await.unwrap();
         stream.write_all(&initiator.prove(&challenge).unwrap().1).await.unwrap();
         assert!(matches!(b.news().await, NetEvent::PeerRefused { .. }));
-        // Hangs up without waiting for the answer: the place is not free again for that.
+        // Disconnect without waiting for the answer. This must not free the slot.
     };
     guess(&mut b).await;
     guess(&mut b).await;
@@ -474,11 +486,11 @@ async fn a_guesser_is_slowed_down_and_a_member_at_its_address_is_not() {
     let mut stream = TcpStream::connect(b.addr()).await.unwrap();
     let mut end = [0; 1];
     let read = timeout(PATIENCE, stream.read(&mut end)).await.unwrap();
-    assert!(matches!(read, Ok(0) | Err(_)), "a fourth guess is not heard");
+    assert!(matches!(read, Ok(0) | Err(_)), "the fourth guess is rejected before the handshake");
 }
 
 #[tokio::test]
-async fn garbage_on_the_port_is_named_once_and_refuses_nobody() {
+async fn foreign_protocol_is_reported_once_and_not_as_an_auth_failure() {
     let mut b = Peer::start(config(), 2);
     for _ in 0..3 {
         let mut stream = TcpStream::connect(b.addr()).await.unwrap();
@@ -488,13 +500,16 @@ async fn garbage_on_the_port_is_named_once_and_refuses_nobody() {
     }
     let told = b.event().await;
     assert!(matches!(told, NetEvent::Trouble(Trouble::NotQuorate { .. })), "{told:?}");
-    assert!(timeout(Duration::from_millis(100), b.event()).await.is_err(), "said once");
+    assert!(
+        timeout(Duration::from_millis(100), b.event()).await.is_err(),
+        "the notice is sent only once"
+    );
     assert_eq!(b.net.counters().handshakes_broken, 3);
     assert_eq!(b.net.counters().peers_refused, 0);
 }
 
 #[tokio::test]
-async fn links_beyond_the_bound_are_turned_away() {
+async fn links_beyond_the_limit_are_rejected() {
     let limits = NetLimits { links_max: 2, ..Default::default() };
     let mut b = Peer::start(NetConfig { limits, ..config() }, 2);
     let _one = raw_link(&mut b).await;
@@ -508,7 +523,7 @@ async fn links_beyond_the_bound_are_turned_away() {
 }
 
 #[tokio::test]
-async fn a_peer_that_does_not_read_holds_up_neither_a_close_nor_a_shutdown() {
+async fn stalled_peer_does_not_block_close_or_shutdown() {
     let limits = NetLimits { flush_timeout: Duration::from_millis(100), ..Default::default() };
     let mut b = Peer::start(NetConfig { limits, ..config() }, 2);
     let (mut closed, _one) = raw_link(&mut b).await;
@@ -519,9 +534,10 @@ async fn a_peer_that_does_not_read_holds_up_neither_a_close_nor_a_shutdown() {
         }
     }
     b.net.close(quorate_core::LinkId(1));
-    timeout(PATIENCE, b.net.shutdown()).await.expect("a shutdown ends");
+    timeout(PATIENCE, b.net.shutdown()).await.expect("shutdown completes");
     for stream in [&mut closed, &mut stopped] {
-        // Nothing was read up to now: what is still in the system's buffers, then the end.
+        // Nothing was read so far. Expect the data in the kernel's buffers, then the end of the
+        // stream.
         let rest = timeout(PATIENCE, tokio::io::copy(stream, &mut tokio::io::sink())).await;
         let rest = rest.expect("the connection has ended");
         assert!(rest.is_err() || rest.is_ok_and(|bytes| bytes < 32 * 1024 * 1024));

@@ -1,7 +1,7 @@
-//! The threads that receive copies and put them away.
+//! The thread pool that receives snapshots, stages restores and archives old copies.
 //!
-//! A large file takes minutes: it is copied, hashed, made durable. Whoever restores another database, or waits for
-//! a copy of one, must not wait for that as well. What one shard is given is done in order.
+//! Copying, hashing and syncing a large file takes minutes, and must not delay other shards. Jobs
+//! of one shard run in order; different shards run concurrently.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -24,61 +24,63 @@ use crate::copies::{Files, Former, Incoming};
 use crate::engine::{user_content, without_panic};
 use crate::runtime::engines::Threads;
 
-/// How often it is looked whether the logs have room.
+/// Interval for checking that the logs have enough free disk space.
 const LOOK: Duration = Duration::from_secs(60);
 
-/// So many shards are worked on at once: others wait only while each of them has a large file.
+/// The number of shards processed concurrently.
 const THREADS: usize = 8;
 
-/// What is to be done for a shard.
+/// A unit of work for one shard.
 enum Job {
     Call(CopyCall),
-    /// What comes after it is done when these have ended: they use files that it may be about.
+    /// Waits for these threads to exit, because later jobs may touch files that they have open.
     After(Threads),
 }
 
-/// What is being received for a shard, by transfer.
+/// The incoming transfers of one shard, by transfer id.
 type Held = BTreeMap<u64, Receiving>;
 
 struct Receiving {
-    /// As what it is to be staged, if it is.
+    /// The stage id, if the file is staged for a restore rather than installed directly.
     stage: Option<StageId>,
     incoming: Incoming,
 }
 
-/// All that receive.
+/// The pool of threads that execute receive-side file operations.
 pub(super) struct Receivers {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
-    /// Sees that the logs have room, until its channel is closed.
+    /// The disk space monitor thread. It exits when the sender is dropped.
     keeper: Option<(mpsc::Sender<Infallible>, JoinHandle<()>)>,
 }
 
-/// What all threads use.
+/// State shared by the pool's threads.
 struct Shared {
     files: Files,
     answers: UnboundedSender<CopyAnswered>,
     former: Former,
     work: Mutex<Work>,
-    /// There is more in `work`.
+    /// Signaled when `work` changes.
     more: Condvar,
 }
 
 #[derive(Default)]
 struct Work {
-    /// By shard, as long as it has any or one of them is being done.
+    /// The job queue of each shard that has queued or running jobs.
     jobs: BTreeMap<LogId, VecDeque<Job>>,
-    /// Shards with jobs that no thread is at, in turn.
+    /// Shards that have queued jobs and no running job, in FIFO order.
     ready: VecDeque<LogId>,
-    /// Of the shards that no thread is at.
+    /// The incoming transfers of shards with no running job.
     held: BTreeMap<LogId, Held>,
-    /// Nothing will be added.
+    /// Set at shutdown, after which no jobs are added.
     is_all: bool,
 }
 
 impl Receivers {
+    /// Starts the pool and the disk space monitor.
+    ///
     /// # Errors
-    /// There is no thread for them.
+    /// A thread could not be spawned.
     pub(super) fn new(files: Files, answers: UnboundedSender<CopyAnswered>) -> io::Result<Self> {
         let (until, ended) = mpsc::channel::<Infallible>();
         let theirs = files.clone();
@@ -87,30 +89,30 @@ impl Receivers {
                 leave_room(&theirs);
             }
         };
-        let keeper = Some((until, Builder::new().name("room for logs".to_owned()).spawn(keep)?));
+        let keeper = Some((until, Builder::new().name("disk-monitor".to_owned()).spawn(keep)?));
         let (former, work, more) = (Former::default(), Mutex::default(), Condvar::new());
         let shared = Arc::new(Shared { files, answers, former, work, more });
         let begin = || {
             let theirs = Arc::clone(&shared);
-            Builder::new().name("copies are taken".to_owned()).spawn(move || theirs.take())
+            Builder::new().name("snapshot-recv".to_owned()).spawn(move || theirs.take())
         };
         let mut threads = vec![begin()?];
-        // One will do where there are no more.
+        // Only the first thread is required.
         threads.extend((1..THREADS).map_while(|_| begin().ok()));
         Ok(Self { shared, threads, keeper })
     }
 
-    /// Has it done after all that this shard was given before; the answer comes by the channel.
+    /// Queues a call behind the shard's earlier jobs. The result arrives on the response channel.
     pub(super) fn call(&self, log: LogId, call: CopyCall) {
         self.shared.give(log, Job::Call(call));
     }
 
-    /// Puts nothing of the shard away, and nothing in its place, before these threads of its engine have ended.
+    /// Delays the shard's later jobs until these engine threads have exited.
     pub(super) fn after(&self, log: LogId, threads: Threads) {
         self.shared.give(log, Job::After(threads));
     }
 
-    /// Has all threads end once everything is done, and answers them.
+    /// Asks the threads to exit once all jobs are done, and returns their handles.
     pub(super) fn end(&mut self) -> Vec<JoinHandle<()>> {
         self.shared.work().is_all = true;
         self.shared.more.notify_all();
@@ -120,10 +122,10 @@ impl Receivers {
     }
 }
 
-/// Sees that old copies do not take the room that the logs need.
+/// Evicts archived copies if the logs need their disk space.
 pub(in crate::runtime) fn leave_room(files: &Files) {
     if let Err(fault) = files.leave_room() {
-        warn!(%fault, "old copies cannot make room for the logs");
+        warn!(%fault, "cannot evict archived copies to free disk space for the logs");
     }
 }
 
@@ -144,7 +146,8 @@ impl Shared {
         }
     }
 
-    /// Waits for a job, and takes what its shard holds along. `None`: all is done.
+    /// Waits for a job and checks out its shard's transfers. Returns `None` at shutdown once no job
+    /// is ready.
     fn next(&self) -> Option<(LogId, Job, Held)> {
         let mut work = self.work();
         loop {
@@ -154,7 +157,7 @@ impl Shared {
                 return Some((log, job, work.held.remove(&log).unwrap_or_default()));
             }
             if work.is_all {
-                // Whatever writes to their files ends with them.
+                // Dropping the transfers stops their writer threads. Do it outside the lock.
                 let held = std::mem::take(&mut work.held);
                 drop(work);
                 drop(held);
@@ -164,7 +167,7 @@ impl Shared {
         }
     }
 
-    /// A job is done.
+    /// Returns the shard's transfers after a job, and requeues the shard if it has more jobs.
     fn give_back(&self, log: LogId, held: Held) {
         let mut work = self.work();
         if !held.is_empty() {
@@ -178,7 +181,7 @@ impl Shared {
         }
     }
 
-    /// Carries out what there is, until that is all.
+    /// The body of a pool thread: runs jobs until shutdown.
     fn take(&self) {
         while let Some((log, job, mut held)) = self.next() {
             let answer = match job {
@@ -189,7 +192,7 @@ impl Shared {
                 }
             };
             if let Some(answer) = answer {
-                // Nobody waits for it when the node has ended.
+                // The receiver is gone if the node has stopped.
                 let _ = self.answers.send((log, answer));
             }
             self.give_back(log, held);
@@ -204,7 +207,7 @@ impl Shared {
             }
             let answer = failed(call, fault.clone());
             if answer.is_none() {
-                warn!(log = log.0, %fault, "staged files cannot be removed");
+                warn!(log = log.0, %fault, "cannot remove staged files");
             }
             answer
         })
@@ -217,10 +220,11 @@ impl Shared {
         call: &CopyCall,
     ) -> Result<Option<CopyAnswer>, Fault> {
         let files = &self.files;
-        let gone = || Fault::Io("the transfer has failed before".to_owned());
+        let gone = || Fault::Io("the transfer has already failed".to_owned());
         Ok(match call {
             CopyCall::Receive { transfer, shape, stage } => {
-                // One at a time of each kind; the thread that flushes the former has to end first.
+                // At most one staged and one direct transfer exist. Drop the previous one first, so
+                // that its flush thread has exited.
                 held.retain(|_, one| one.stage.is_some() != stage.is_some());
                 let (incoming, known) = match stage {
                     Some(stage) => Incoming::begin_stage(files, log, *stage, *shape)?,
@@ -252,16 +256,17 @@ impl Shared {
                 let result = files.place(log, *stage, (*at, notes), *generation);
                 match &result {
                     Ok(()) => {
-                        info!(log = log.0, entry = at.index.0, "a restored file takes its place")
+                        info!(log = log.0, entry = at.index.0, "restored database installed")
                     }
                     Err(fault) => {
-                        warn!(log = log.0, %fault, "a restored file cannot take its place")
+                        warn!(log = log.0, %fault, "cannot install restored database")
                     }
                 }
                 Some(CopyAnswer::Placed { stage: *stage, result })
             }
             CopyCall::Unstage(which) => {
-                // An open file keeps its room when it has lost its name.
+                // Close the files first: an unlinked file occupies disk space for as long as it is
+                // open.
                 held.retain(|_, one| !one.stage.is_some_and(|stage| which.covers(stage)));
                 files.unstage(log, *which)?;
                 None
@@ -281,7 +286,7 @@ impl Shared {
                 held.retain(|_, one| stays(one));
                 let result = files.tidy(log, *live, *receiving, name);
                 if let Err(fault) = &result {
-                    warn!(log = log.0, %fault, "files of old copies cannot be put away yet");
+                    warn!(log = log.0, %fault, "cannot archive old copies; will retry");
                 }
                 Some(CopyAnswer::Tidied { live: *live, result })
             }
@@ -293,7 +298,7 @@ impl Shared {
     }
 }
 
-/// Of which transfer a call is.
+/// Returns the id of the transfer that a call belongs to, if any.
 fn transfer_of(call: &CopyCall) -> Option<u64> {
     match call {
         CopyCall::Receive { transfer, .. }
@@ -304,7 +309,7 @@ fn transfer_of(call: &CopyCall) -> Option<u64> {
     }
 }
 
-/// What is said when a call could not be carried out; nothing where nothing is answered.
+/// Builds the failure response for a call, or `None` if the call has no response.
 fn failed(call: &CopyCall, fault: Fault) -> Option<CopyAnswer> {
     match call {
         CopyCall::Tidy { live, .. } => Some(CopyAnswer::Tidied { live: *live, result: Err(fault) }),

@@ -1,3 +1,5 @@
+//! Tests of the engine threads: recovery from panics, concurrent reads and WAL truncation.
+
 use quorate_core::engine::{Effect, Outcome, Position, Statement};
 use quorate_core::shard::RequestId;
 use quorate_core::{Index, Term};
@@ -18,10 +20,11 @@ struct Asked {
 impl Asked {
     fn ask(&mut self, what: CallKind) -> Answer {
         self.engines.call(LOG, Call { epoch: 1, what });
-        self.answers.blocking_recv().expect("a thread answers").2
+        self.answers.blocking_recv().expect("the engine responds").2
     }
 
-    /// Runs these as a shard does, until all are answered: what each batch came to.
+    /// Executes and commits the statements in batches, as a shard does, and returns the outcome of
+    /// each.
     fn run(&mut self, at: &mut u64, all: &[&str]) -> Vec<Outcome> {
         let mut outcomes: Vec<Outcome> = Vec::new();
         while outcomes.len() < all.len() {
@@ -29,7 +32,7 @@ impl Asked {
             let batch = all[outcomes.len()..].iter().map(one).collect();
             let answer = self.ask(CallKind::Execute(batch, SqlLimits::default()));
             let Answer::Executed(executed) = answer else { panic!("{answer:?}") };
-            assert!(!executed.outcomes.is_empty(), "it would never end");
+            assert!(!executed.outcomes.is_empty(), "the batch made no progress");
             outcomes.extend(executed.outcomes);
             if !executed.effects.is_empty() {
                 *at += 1;
@@ -43,7 +46,7 @@ impl Asked {
 }
 
 #[test]
-fn an_engine_that_panics_is_opened_again() {
+fn engine_is_reopened_after_a_panic() {
     let dir = TempDir::new().unwrap();
     let (to, answers) = unbounded_channel();
     let mut asked = Asked { engines: Engines::new(dir.path(), to), answers };
@@ -72,7 +75,7 @@ fn an_engine_that_panics_is_opened_again() {
 }
 
 #[test]
-fn a_query_that_takes_long_holds_up_no_other() {
+fn slow_query_does_not_block_others() {
     let dir = TempDir::new().unwrap();
     let (to, answers) = unbounded_channel();
     let mut asked = Asked { engines: Engines::new(dir.path(), to), answers };
@@ -91,12 +94,12 @@ fn a_query_that_takes_long_holds_up_no_other() {
             other => panic!("{other:?}"),
         })
         .collect();
-    // Which of the short ones is first is up to the threads that read.
+    // The order of the two short queries is not deterministic.
     assert_eq!(order.last(), Some(&1), "{order:?}");
 }
 
 #[test]
-fn nobody_answers_from_the_copy_that_was_open_before() {
+fn queries_never_read_a_previous_generation() {
     let dir = TempDir::new().unwrap();
     let (to, mut answers) = unbounded_channel();
     let mut engines = Engines::new(dir.path(), to);
@@ -106,7 +109,7 @@ fn nobody_answers_from_the_copy_that_was_open_before() {
     for epoch in 1..=3 {
         let open = CallKind::Open { generation: Generation(epoch), create: true };
         engines.call(LOG, Call { epoch, what: open });
-        // Each copy stands at another entry.
+        // Each generation is at a different log index.
         let at = Position { index: Index(epoch), term: Term(1) };
         let entry = Effect { at, effects: Bytes::new() };
         engines.call(LOG, Call { epoch, what: CallKind::Apply(vec![entry], Vec::new()) });
@@ -116,10 +119,10 @@ fn nobody_answers_from_the_copy_that_was_open_before() {
             let what = CallKind::Query(RequestId(id), transaction);
             engines.call(LOG, Call { epoch, what });
         }
-        // Some are answered, and others are under way when the next copy takes its place.
+        // Half of the queries are still in flight when the next generation is opened.
         for _ in 0..queries / 2 {
             let Some((_, of, Answer::Queried(_, result))) = answers.blocking_recv() else {
-                panic!("it is no query");
+                panic!("expected a query response");
             };
             assert_eq!(result.unwrap().0.index.0, of);
         }
@@ -127,7 +130,7 @@ fn nobody_answers_from_the_copy_that_was_open_before() {
 }
 
 #[test]
-fn a_wal_that_is_far_too_long_is_emptied_between_those_who_read() {
+fn oversized_wal_is_truncated_between_queries() {
     let dir = TempDir::new().unwrap();
     let (to, answers) = unbounded_channel();
     let mut asked = Asked { engines: Engines::new(dir.path(), to), answers };
@@ -161,9 +164,10 @@ fn a_wal_that_is_far_too_long_is_emptied_between_those_who_read() {
     assert!(asked.run(&mut at, &[grow])[0].is_ok());
 }
 
-/// SQLite's full-text search says that the database is damaged where it cannot compile a statement of its own.
+/// SQLite's full-text search reports corruption when it cannot prepare one of its internal
+/// statements.
 #[test]
-fn what_sqlite_takes_for_damage_is_an_answer_if_there_is_none() {
+fn false_corruption_report_fails_only_the_statement() {
     let dir = TempDir::new().unwrap();
     let (to, answers) = unbounded_channel();
     let mut asked = Asked { engines: Engines::new(dir.path(), to), answers };
@@ -183,7 +187,7 @@ fn what_sqlite_takes_for_damage_is_an_answer_if_there_is_none() {
         asked.run(&mut at, &["INSERT INTO t VALUES(1)", write, "INSERT INTO t VALUES(2)"]);
     assert!(outcomes[0].is_ok() && outcomes[2].is_ok(), "{outcomes:?}");
     let error = outcomes[1].as_ref().unwrap_err();
-    assert!(error.message.contains("is being looked into"), "{error}");
+    assert!(error.message.contains("integrity check of the database has been started"), "{error}");
 
     let transaction = |sql: &str| Transaction { statements: vec![Statement::new(sql)] };
     let read = transaction("SELECT y FROM g WHERE g MATCH 'one' OR rowid = 3");
@@ -191,7 +195,7 @@ fn what_sqlite_takes_for_damage_is_an_answer_if_there_is_none() {
     assert!(matches!(answer, Answer::Queried(_, Ok(_))), "{answer:?}");
     asked.ask(CallKind::Begin(quorate_core::engine::Rights::Owner, Duration::from_secs(9)));
     let Answer::Stepped(stepped) = asked.ask(CallKind::Step(transaction(write))) else {
-        panic!("the copy counts as damaged")
+        panic!("the copy was treated as corrupt")
     };
     assert!(stepped.lost && stepped.error.is_some(), "{stepped:?}");
     assert!(asked.run(&mut at, &["INSERT INTO t VALUES(3)"])[0].is_ok());

@@ -1,5 +1,5 @@
-//! Whatever moment the machine stops at: what comes back is a prefix that holds all that was
-//! acknowledged, nothing is called damaged, and it comes back the same every time.
+//! Crash tests. After a crash at any point, recovery must yield a prefix of the batches that
+//! includes all acknowledged ones, report no corruption, and give the same result every time.
 
 use proptest::prelude::*;
 use quorate_core::Recovered;
@@ -9,13 +9,13 @@ use super::model::{Step, batches, history, play};
 use super::world::{Dice, Faults, World};
 use super::{append, open, small};
 
-/// What was promised before the machine stopped.
+/// The possible states, and how many batches were acknowledged before the crash.
 struct Promise {
     states: Vec<Recovered>,
     acknowledged: usize,
 }
 
-/// Opens, writes the history, opens once more half-way, until it ends or the machine dies.
+/// Writes the history, reopening the store halfway, until it ends or the simulated machine crashes.
 fn run(world: &World, history: &[Vec<Step>]) -> Option<Promise> {
     let mut opened = open(world, &small()).ok()?;
     let (ops, states) = play(&opened.recovered, history);
@@ -39,25 +39,25 @@ fn run(world: &World, history: &[Vec<Step>]) -> Option<Promise> {
     Some(Promise { states, acknowledged })
 }
 
-/// Opens after a crash and checks what came back. Returns it.
+/// Opens the store after a crash, checks the recovered state, and returns it.
 fn check(world: &World, promise: Option<&Promise>, when: &str) -> Recovered {
     let opened = open(world, &small()).unwrap_or_else(|error| panic!("{when}: {error}"));
-    assert_eq!(opened.findings, [], "{when}: a torn write was taken for damage");
+    assert_eq!(opened.findings, [], "{when}: a torn write was reported as corruption");
     let recovered = opened.recovered;
     assert!(recovered.logs.values().all(|log| !log.damaged), "{when}");
     super::check_tail(&opened.log.shared(), &recovered);
     if let Some(Promise { states, acknowledged }) = promise {
-        // The batch after the last acknowledged one may have survived; none after that was begun.
+        // The first unacknowledged batch may have survived. No later batch was started.
         let allowed = &states[*acknowledged..(*acknowledged + 2).min(states.len())];
         assert!(
             allowed.contains(&recovered),
-            "{when}: {acknowledged} batches were acknowledged, and what came back is none of them"
+            "{when}: recovered state does not match the {acknowledged} acknowledged batches"
         );
     }
     recovered
 }
 
-/// Stops the machine at every change that a run makes, in several ways each.
+/// Crashes at every file system change of a run, with several power-loss outcomes for each.
 fn crash_everywhere(history: &[Vec<Step>], seeds: u64) {
     let counting = World::new();
     run(&counting, history).expect("no fault was set");
@@ -71,7 +71,7 @@ fn crash_everywhere(history: &[Vec<Step>], seeds: u64) {
             let power = world.copy();
             power.lose_power(seed.wrapping_mul(0x1234_5678_9ABC_DEF1) ^ die_at);
             let first = check(&power, promise.as_ref(), &when);
-            // The node has acted on what came back: it may not change any more.
+            // The node may have acted on the recovered state, so another crash must not change it.
             power.lose_power(seed);
             assert_eq!(check(&power, promise.as_ref(), &when), first, "{when}, and again");
         }
@@ -84,20 +84,20 @@ fn crash_everywhere(history: &[Vec<Step>], seeds: u64) {
 }
 
 #[test]
-fn a_crash_at_any_point_keeps_every_acknowledged_batch() {
+fn crash_at_any_point_keeps_all_acknowledged_batches() {
     for seed in 0..4 {
         crash_everywhere(&history(seed, 24), 4);
     }
 }
 
 #[test]
-fn a_crash_while_recovering_from_a_crash_loses_nothing() {
+fn crash_during_recovery_loses_nothing() {
     let history = history(11, 20);
     let world = World::new();
     let mut promise = run(&world, &history).expect("no fault was set");
-    // The last batch was written and its sync is still under way.
+    // The last batch is written but not synced.
     let more = play(&promise.states[promise.acknowledged], &history);
-    let mut opened = open(&world, &small()).expect("sound");
+    let mut opened = open(&world, &small()).unwrap();
     let (.., syncs_before) = (0, world.counts().1);
     world.set(Faults { fail_sync_at: Some(syncs_before), ..Faults::default() });
     append(&mut opened.log, &more.0[0]).expect_err("the sync fails");
@@ -107,7 +107,7 @@ fn a_crash_while_recovering_from_a_crash_loses_nothing() {
     counting.restart_process();
     check(&counting, Some(&promise), "counting");
     let steps = counting.counts().0 - before;
-    assert!(steps > 5, "recovery writes something, or this test shows nothing");
+    assert!(steps > 5, "recovery must write something for this test to be meaningful");
     for die_at in 0..steps {
         let again = world.copy();
         again.restart_process();
@@ -119,7 +119,7 @@ fn a_crash_while_recovering_from_a_crash_loses_nothing() {
 }
 
 #[test]
-fn a_kill_at_any_point_and_a_power_failure_at_any_point_of_recovering_lose_nothing() {
+fn kill_then_power_loss_during_recovery_loses_nothing() {
     let history = history(3, 30);
     let counting = World::new();
     run(&counting, &history).expect("no fault was set");
@@ -148,7 +148,7 @@ fn a_kill_at_any_point_and_a_power_failure_at_any_point_of_recovering_lose_nothi
 }
 
 #[test]
-fn a_checkpoint_is_reached_and_old_segments_go() {
+fn checkpoints_remove_old_segments() {
     let world = World::new();
     let history = history(3, 200);
     let promise = run(&world, &history).expect("no fault was set");
@@ -158,21 +158,21 @@ fn a_checkpoint_is_reached_and_old_segments_go() {
     check(&world, Some(&promise), "after checkpoints");
 }
 
-/// Every start makes a checkpoint that may let any of the segments go: what the others say of
-/// entries and snapshots that are over must count for nothing.
+/// Every start writes a checkpoint that may remove any segment. Superseded entries and snapshots in
+/// the remaining segments must not reappear.
 #[test]
-fn every_start_finds_what_was_written_whatever_checkpoints_let_go() {
+fn recovery_is_exact_whichever_segments_are_reclaimed() {
     let options = Options { checkpoint_bytes_min: 0, allocation_bytes: 4 << 10, ..small() };
     for seed in 0..200 {
         let world = World::new();
         let mut dice = Dice(seed);
-        let mut opened = open(&world, &options).expect("sound");
+        let mut opened = open(&world, &options).unwrap();
         let (ops, states) = play(&opened.recovered, &history(seed, 60));
         for (batch, state) in ops.iter().zip(&states[1..]) {
-            append(&mut opened.log, batch).expect("sound");
+            append(&mut opened.log, batch).unwrap();
             if dice.below(3) == 0 {
-                opened = open(&world, &options).expect("sound");
-                assert!(opened.recovered == *state, "seed {seed}: something else is found");
+                opened = open(&world, &options).unwrap();
+                assert!(opened.recovered == *state, "seed {seed}: recovered state differs");
                 assert_eq!(opened.findings, []);
             }
         }
@@ -180,16 +180,16 @@ fn every_start_finds_what_was_written_whatever_checkpoints_let_go() {
 }
 
 #[test]
-fn many_restarts_take_no_more_space() {
+fn restarts_do_not_accumulate_segments() {
     let world = World::new();
     for _ in 0..100 {
-        open(&world, &small()).expect("sound").log.seal(true).expect("sound");
+        open(&world, &small()).unwrap().log.seal(true).unwrap();
     }
     assert!(super::segments(&world).len() < 10);
 }
 
 #[test]
-fn after_a_failed_sync_nothing_is_acknowledged_and_nothing_acknowledged_is_lost() {
+fn failed_sync_loses_no_acknowledged_batch() {
     let history = history(5, 16);
     let counting = World::new();
     run(&counting, &history).expect("no fault was set");
@@ -198,7 +198,8 @@ fn after_a_failed_sync_nothing_is_acknowledged_and_nothing_acknowledged_is_lost(
         world.set(Faults { fail_sync_at: Some(fail_at), ..Faults::default() });
         let promise = run(&world, &history);
         let when = format!("sync {fail_at} failed");
-        // The next process sees pages that never reached the disk. What it reads it must own.
+        // The next process sees cached pages that never reached the disk. It must make what it
+        // reads durable.
         world.restart_process();
         let first = check(&world, promise.as_ref(), &when);
         world.lose_power(fail_at);
@@ -207,12 +208,12 @@ fn after_a_failed_sync_nothing_is_acknowledged_and_nothing_acknowledged_is_lost(
 }
 
 #[test]
-fn a_failed_write_or_sync_poisons_the_store() {
+fn failed_write_or_sync_poisons_the_store() {
     for (sync, write) in [(true, false), (false, true)] {
         let world = World::new();
-        let mut opened = open(&world, &small()).expect("sound");
+        let mut opened = open(&world, &small()).unwrap();
         let (ops, states) = play(&opened.recovered, &history(1, 6));
-        append(&mut opened.log, &ops[0]).expect("sound");
+        append(&mut opened.log, &ops[0]).unwrap();
         let (_, syncs, writes) = world.counts();
         world.set(Faults {
             fail_sync_at: sync.then_some(syncs),
@@ -224,7 +225,7 @@ fn a_failed_write_or_sync_poisons_the_store() {
         for batch in &ops[2..] {
             append(&mut opened.log, batch).expect_err("poisoned");
         }
-        opened.log.seal(true).expect("nothing is written, and that is no new error");
+        opened.log.seal(true).expect("sealing a poisoned log is a no-op");
         assert_eq!(world.counts().0, changes, "something was written after the failure");
         world.lose_power(9);
         check(&world, Some(&Promise { states, acknowledged: 1 }), "after the failure");
@@ -232,7 +233,7 @@ fn a_failed_write_or_sync_poisons_the_store() {
 }
 
 #[test]
-fn a_full_disk_stops_the_store_and_loses_nothing() {
+fn full_disk_stops_the_store_without_loss() {
     let history = history(2, 40);
     for space in (16..160).map(|kib| kib << 10) {
         let world = World::new();
@@ -244,11 +245,11 @@ fn a_full_disk_stops_the_store_and_loses_nothing() {
 }
 
 #[test]
-fn short_reads_and_writes_change_nothing() {
+fn short_reads_and_writes_are_handled() {
     let history = history(4, 30);
     let world = World::new();
     world.set(Faults { short: true, ..Faults::default() });
-    let promise = run(&world, &history).expect("short is no failure");
+    let promise = run(&world, &history).expect("short I/O is not an error");
     assert_eq!(promise.acknowledged, history.len());
     check(&world, Some(&promise), "short");
 }

@@ -1,5 +1,5 @@
-//! What was durable and has rotted, vanished or been exchanged is told, never silently shortened;
-//! and whatever the files hold, nothing panics.
+//! Corruption tests. Durable data that is corrupted, removed or substituted must be reported, never
+//! silently dropped, and no file contents may cause a panic.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,20 +16,21 @@ use super::model::{Step, batches, history, play};
 use super::world::{Dice, World};
 use super::{Opened, StoreError, append, log_dir, open, segments, small};
 
-/// A directory with several segments, closed in good order or left as a crash leaves it, and the
-/// states that may be found in it while nothing has rotted.
+/// Writes a history across several segments and either closes the store cleanly or leaves it as
+/// after a crash. Returns the file system and the states that recovery may yield without
+/// corruption.
 fn written(history: &[Vec<Step>], close: bool) -> (World, Vec<Recovered>) {
     let world = World::new();
-    let mut opened = open(&world, &small()).expect("sound");
+    let mut opened = open(&world, &small()).unwrap();
     let (ops, states) = play(&opened.recovered, history);
     for (at, batch) in ops.iter().enumerate() {
         if at == history.len() / 2 {
-            opened = open(&world, &small()).expect("sound");
+            opened = open(&world, &small()).unwrap();
         }
-        append(&mut opened.log, batch).expect("sound");
+        append(&mut opened.log, batch).unwrap();
     }
     if close {
-        opened.log.seal(true).expect("sound");
+        opened.log.seal(true).unwrap();
         return (world, states[states.len() - 1..].to_vec());
     }
     (world, states[states.len() - 2..].to_vec())
@@ -43,13 +44,17 @@ struct Outcomes {
 }
 
 impl Outcomes {
-    /// Opens a tampered directory and checks that no loss is silent, now and at the next start.
+    /// Opens a tampered directory and checks that any loss is reported, both now and at the next
+    /// start.
     fn check(&mut self, world: &World, allowed: &[Recovered], what: &str) {
         let read = read_only(world, &log_dir(), Window::WHOLE);
         let opened = match open(world, &small()) {
             Ok(opened) => opened,
             Err(StoreError::IdentityUnreadable { .. } | StoreError::WrongLog { .. }) => {
-                assert!(open(world, &small()).is_err(), "{what}: refused once, then not");
+                assert!(
+                    open(world, &small()).is_err(),
+                    "{what}: the first open failed but the second succeeded"
+                );
                 self.refused += 1;
                 return;
             }
@@ -57,31 +62,35 @@ impl Outcomes {
         };
         let found = &opened.recovered;
         let read = read.expect(what).expect("there is a log");
-        assert!(&read.0 == found, "{what}: a reader sees something else");
+        assert!(&read.0 == found, "{what}: read-only open gives a different state");
         if allowed.contains(found) {
             self.harmless += 1;
         } else {
             self.told += 1;
-            assert!(!opened.findings.is_empty(), "{what}: silent");
+            assert!(!opened.findings.is_empty(), "{what}: silent data loss");
             assert_told(&opened, allowed, what);
         }
-        // It is told again, also when the node has gone on writing.
+        // The corruption is reported again, even after further writes.
         let mut log = opened.log;
         let start = StorageOp::Identity(found.identity.clone());
         append(&mut log, &[start]).expect(what);
         drop(log);
         let again = open(world, &small()).expect(what);
-        assert!(&again.recovered == found, "{what}: something else at the next start");
+        assert!(&again.recovered == found, "{what}: the next start recovers a different state");
     }
 }
 
-/// Every part is as it was, or said to be damaged. A log of which nothing is left may be missing
-/// if it cannot be told which logs are hit, and then the configuration log is damaged.
+/// Asserts that every part of the state is either intact or reported as damaged. A log may be
+/// missing entirely only if the affected logs are unknown, in which case the configuration log must
+/// be damaged.
 fn assert_told(opened: &Opened, allowed: &[Recovered], what: &str) {
     let found = &opened.recovered;
     let damaged = |log: &LogId| found.logs.get(log).is_some_and(|held| held.damaged);
     let unknown = opened.findings.iter().any(|finding| finding.logs.is_none());
-    assert!(!unknown || damaged(&LogId::CONFIGURATION), "{what}: which logs is not known");
+    assert!(
+        !unknown || damaged(&LogId::CONFIGURATION),
+        "{what}: affected logs are unknown but the configuration log is not damaged"
+    );
     let is_told = allowed.iter().any(|state| {
         let mut logs = state.logs.keys().chain(found.logs.keys());
         let same_logs = logs.all(|log| match found.logs.get(log) {
@@ -91,11 +100,11 @@ fn assert_told(opened: &Opened, allowed: &[Recovered], what: &str) {
         let same_peers = found.peer_starts == state.peer_starts || damaged(&LogId::CONFIGURATION);
         found.identity == state.identity && same_logs && same_peers
     });
-    assert!(is_told, "{what}: a loss is not told");
+    assert!(is_told, "{what}: a loss was not reported");
 }
 
 #[test]
-fn one_rotten_byte_anywhere_is_harmless_or_told() {
+fn any_corrupt_byte_is_harmless_or_reported() {
     for (close, seed) in [(true, 21), (false, 22), (true, 23), (false, 24)] {
         let (world, allowed) = written(&history(seed, 24), close);
         let mut outcomes = Outcomes::default();
@@ -108,12 +117,12 @@ fn one_rotten_byte_anywhere_is_harmless_or_told() {
             }
         }
         let Outcomes { harmless, told, refused } = outcomes;
-        assert!(harmless > 0 && told > 0 && refused > 0, "not every case was met: {outcomes:?}");
+        assert!(harmless > 0 && told > 0 && refused > 0, "not all outcomes occurred: {outcomes:?}");
     }
 }
 
 #[test]
-fn a_lost_or_misplaced_block_is_harmless_or_told() {
+fn lost_or_misplaced_block_is_harmless_or_reported() {
     let (world, allowed) = written(&history(31, 30), true);
     let mut outcomes = Outcomes::default();
     for path in segments(&world) {
@@ -123,8 +132,8 @@ fn a_lost_or_misplaced_block_is_harmless_or_told() {
             let lost = world.copy();
             lost.tamper(&path, |bytes| bytes[range.clone()].fill(0));
             outcomes.check(&lost, &allowed, &format!("block {block} of {path:?} zeroed"));
-            // A newest segment without its tail and seal looks like one that never had them,
-            // unless it is shorter than it was born.
+            // Truncating the newest segment's tail and seal is undetectable, unless the file
+            // becomes shorter than its initial size.
             if Some(&path) != segments(&world).last() || range.start < 8192 {
                 let cut = world.copy();
                 cut.tamper(&path, |bytes| bytes.truncate(range.start));
@@ -139,15 +148,15 @@ fn a_lost_or_misplaced_block_is_harmless_or_told() {
 }
 
 #[test]
-fn a_missing_or_exchanged_segment_is_told() {
-    // Some that a checkpoint keeps among them, and some that it made superfluous in between.
+fn missing_or_substituted_segment_is_reported() {
+    // Find a history with retained segments and with gaps left by reclaimed ones.
     let interesting = |world: &World| {
         let paths = segments(world);
         let numbers: Vec<u64> = paths.iter().map(|path| number(path)).collect();
         paths.len() >= 4 && numbers.windows(2).any(|pair| pair[1] > pair[0] + 1)
     };
     let mut runs = (41..200).map(|seed| written(&history(seed, 60), true));
-    let (world, allowed) = runs.find(|(world, _)| interesting(world)).expect("one of them");
+    let (world, allowed) = runs.find(|(world, _)| interesting(world)).expect("a suitable history");
     let paths = segments(&world);
     let mut outcomes = Outcomes::default();
     for path in &paths {
@@ -165,9 +174,9 @@ fn a_missing_or_exchanged_segment_is_told() {
 }
 
 #[test]
-fn a_segment_of_an_earlier_time_in_its_place_is_told() {
-    // The newest segment as it was before its last frames, as a restored snapshot of one file has
-    // it, is what a torn write looks like, unless the seal or a later segment proves otherwise.
+fn rolled_back_segment_is_reported() {
+    // Restoring an older version of a segment removes its last frames. This looks like a torn write
+    // unless a seal or a later segment proves otherwise.
     let (world, allowed) = written(&history(51, 40), true);
     let mut outcomes = Outcomes::default();
     let paths = segments(&world);
@@ -194,7 +203,7 @@ fn entry(log: u64, index: u64, fill: u8) -> Vec<StorageOp> {
     vec![StorageOp::Append { log: LogId(log), entries: vec![entry] }]
 }
 
-/// Where a byte that occurs in only one frame lies.
+/// Finds the run of `fill` bytes, which must occur in only one frame.
 fn position_of(world: &World, fill: u8) -> (PathBuf, usize) {
     for path in segments(world) {
         let content = world.content(&path);
@@ -207,12 +216,12 @@ fn position_of(world: &World, fill: u8) -> (PathBuf, usize) {
 
 fn three_entries(close: bool) -> World {
     let world = World::new();
-    let mut opened = open(&world, &small()).expect("sound");
-    append(&mut opened.log, &entry(1, 1, 0x51)).expect("sound");
-    append(&mut opened.log, &entry(2, 1, 0x52)).expect("sound");
-    append(&mut opened.log, &entry(1, 2, 0x53)).expect("sound");
+    let mut opened = open(&world, &small()).unwrap();
+    append(&mut opened.log, &entry(1, 1, 0x51)).unwrap();
+    append(&mut opened.log, &entry(2, 1, 0x52)).unwrap();
+    append(&mut opened.log, &entry(1, 2, 0x53)).unwrap();
     if close {
-        opened.log.seal(true).expect("sound");
+        opened.log.seal(true).unwrap();
     }
     world
 }
@@ -223,7 +232,7 @@ fn rot(world: &World, fill: u8) {
 }
 
 #[test]
-fn an_unreadable_frame_in_the_middle_damages_only_the_logs_it_changed() {
+fn corrupt_payload_damages_only_the_logs_it_modified() {
     let world = three_entries(false);
     rot(&world, 0x52);
     let found = open(&world, &small()).expect("the identity is readable");
@@ -235,7 +244,7 @@ fn an_unreadable_frame_in_the_middle_damages_only_the_logs_it_changed() {
 }
 
 #[test]
-fn an_unreadable_last_frame_is_torn_without_a_seal_and_damage_with_one() {
+fn corrupt_last_frame_is_torn_without_a_seal_and_damage_with_one() {
     for close in [false, true] {
         let world = three_entries(close);
         rot(&world, 0x53);
@@ -247,8 +256,8 @@ fn an_unreadable_last_frame_is_torn_without_a_seal_and_damage_with_one() {
 }
 
 #[test]
-fn a_block_that_the_disk_refuses_to_read_is_damage_and_never_a_torn_end() {
-    // In the middle of the frames and in the last one, of which nothing proves that it was synced.
+fn read_error_is_damage_and_never_a_torn_write() {
+    // Test a middle frame and the last frame, which has no proof of being synced.
     for (fill, log, left) in [(0x52, 2, 2), (0x53, 1, 1)] {
         let world = three_entries(false);
         let (path, at) = position_of(&world, fill);
@@ -256,16 +265,17 @@ fn a_block_that_the_disk_refuses_to_read_is_damage_and_never_a_torn_end() {
         let long = Entry { index: Index(2), term: Term(1), payload };
         world.spoil(&path, at);
         for _ in 0..2 {
-            // The header of the frame lies in the same block: it cannot be told which logs are hit.
-            let refused = open(&world, &small()).err().expect("the identity may have been there");
+            // The frame's header is in the same block, so the affected state is unknown.
+            let refused =
+                open(&world, &small()).err().expect("the lost frame may have held the identity");
             let said = refused.to_string();
-            assert!(said.contains("the disk refuses to read"), "{said}");
+            assert!(said.contains("disk read error"), "{said}");
         }
-        // Where that can be told the node goes on with all others.
+        // If the header is readable, the other logs remain usable.
         let world = three_entries(false);
-        let mut opened = open(&world, &small()).expect("sound");
+        let mut opened = open(&world, &small()).unwrap();
         let op = StorageOp::Append { log: LogId(log), entries: vec![long] };
-        append(&mut opened.log, &[op]).expect("sound");
+        append(&mut opened.log, &[op]).unwrap();
         drop(opened);
         let (path, at) = position_of(&world, 0x54);
         world.spoil(&path, at + 8000);
@@ -281,35 +291,34 @@ fn a_block_that_the_disk_refuses_to_read_is_damage_and_never_a_torn_end() {
 }
 
 #[test]
-fn what_the_disk_refuses_for_a_moment_only_is_no_damage() {
-    let whole = open(&three_entries(true), &small()).expect("sound").recovered.logs;
-    // A header of a segment, that of a frame, and the end.
+fn transient_read_error_is_not_damage() {
+    let whole = open(&three_entries(true), &small()).unwrap().recovered.logs;
+    // The segment header, a frame header, and the end of the segment.
     for at in [0, 4096, 16 << 10] {
         let world = three_entries(true);
         for path in segments(&world) {
             let last = world.content(&path).len() - 1;
             world.spoil_for(&path, at.min(last), 3);
         }
-        let found = open(&world, &small()).expect("it passes");
+        let found = open(&world, &small()).expect("the error is transient");
         assert_eq!(found.findings, []);
         assert_eq!(found.recovered.logs, whole);
     }
 }
 
 #[test]
-fn a_segment_that_the_disk_refused_to_read_is_set_aside_until_nothing_is_damaged() {
+fn segment_with_read_errors_is_quarantined_until_repaired() {
     let options = super::Options { checkpoint_bytes_min: 0, ..small() };
     let world = three_entries(true);
-    let mut opened = open(&world, &small()).expect("sound");
+    let mut opened = open(&world, &small()).unwrap();
     let payload = Payload::Data(Bytes::from(vec![0x54; 9000]));
     let long = Entry { index: Index(2), term: Term(1), payload };
-    append(&mut opened.log, &[StorageOp::Append { log: LogId(2), entries: vec![long] }])
-        .expect("sound");
-    opened.log.seal(true).expect("sound");
+    append(&mut opened.log, &[StorageOp::Append { log: LogId(2), entries: vec![long] }]).unwrap();
+    opened.log.seal(true).unwrap();
     drop(opened);
     let (path, at) = position_of(&world, 0x54);
     let content = world.content(&path);
-    // Behind the header of the frame, so that it is known what is lost.
+    // Past the frame's header, so that the affected log is known.
     world.spoil(&path, at + 8000);
     let aside = path.with_extension("seg.unread");
     let is_aside = || world.names(&log_dir()).iter().any(|name| aside.ends_with(name));
@@ -317,18 +326,18 @@ fn a_segment_that_the_disk_refused_to_read_is_set_aside_until_nothing_is_damaged
         let found = open(&world, &options).expect("the identity is readable").recovered;
         assert!(found.logs[&LogId(2)].damaged && !found.logs[&LogId(1)].damaged);
         assert!(!segments(&world).contains(&path), "no checkpoint was written");
-        assert!(is_aside(), "it was removed");
+        assert!(is_aside(), "the segment was removed instead of quarantined");
         assert_eq!(world.content(&aside), content);
     }
-    let mut opened = open(&world, &options).expect("sound");
-    append(&mut opened.log, &[StorageOp::DropLog { log: LogId(2) }]).expect("sound");
-    assert!(is_aside(), "it was removed while the node ran");
-    drop(open(&world, &options).expect("sound"));
-    assert!(!is_aside(), "its space does not come back");
+    let mut opened = open(&world, &options).unwrap();
+    append(&mut opened.log, &[StorageOp::DropLog { log: LogId(2) }]).unwrap();
+    assert!(is_aside(), "the quarantined segment was removed while the node ran");
+    drop(open(&world, &options).unwrap());
+    assert!(!is_aside(), "the quarantined segment was not removed");
 }
 
 #[test]
-fn bad_sectors_anywhere_are_harmless_or_told() {
+fn bad_sector_anywhere_is_harmless_or_reported() {
     let (world, allowed) = written(&history(33, 30), true);
     let mut outcomes = Outcomes::default();
     for path in segments(&world) {
@@ -342,63 +351,63 @@ fn bad_sectors_anywhere_are_harmless_or_told() {
 }
 
 #[test]
-fn when_it_cannot_be_told_which_logs_are_hit_all_are_and_those_made_later_too() {
+fn corrupt_frame_header_damages_all_logs_including_later_ones() {
     let world = three_entries(false);
-    let mut opened = open(&world, &small()).expect("sound");
+    let mut opened = open(&world, &small()).unwrap();
     let newer = StorageOp::Identity(opened.recovered.identity.clone());
-    append(&mut opened.log, &[newer]).expect("sound");
+    append(&mut opened.log, &[newer]).unwrap();
     let (path, at) = position_of(&world, 0x52);
-    // The header of the frame, at the start of its block.
+    // Corrupt the frame's header, which is at the start of its block.
     world.tamper(&path, |bytes| bytes[at / 4096 * 4096 + 50] ^= 1);
-    let mut opened = open(&world, &small()).expect("a later identity is there");
+    let mut opened = open(&world, &small()).expect("a later identity record exists");
     assert_eq!(opened.findings[0].logs, None);
-    append(&mut opened.log, &entry(7, 1, 0x57)).expect("sound");
-    let found = open(&world, &small()).expect("a later identity is there").recovered;
+    append(&mut opened.log, &entry(7, 1, 0x57)).unwrap();
+    let found = open(&world, &small()).expect("a later identity record exists").recovered;
     for log in [LogId::CONFIGURATION, LogId(1), LogId(7)] {
         assert!(found.logs[&log].damaged, "{log:?}");
     }
 }
 
 #[test]
-fn what_a_later_release_has_written_is_left_to_it_and_nothing_is_changed() {
+fn record_from_a_newer_release_fails_the_open_without_changes() {
     let world = three_entries(false);
-    // An operation that this one does not know.
-    let mut opened = open(&world, &small()).expect("sound");
-    let mut batch = Batch::encode(&entry(1, 3, 0x54)).expect("it keeps the contract");
+    // Forge an item with an unknown variant.
+    let mut opened = open(&world, &small()).unwrap();
+    let mut batch = Batch::encode(&entry(1, 3, 0x54)).expect("a valid batch");
     batch.bytes[8] = 9;
     let crc = crc32c::crc32c(&batch.bytes[8..]);
     batch.bytes[4..8].copy_from_slice(&crc.to_le_bytes());
-    opened.log.append(&batch).expect("sound");
+    opened.log.append(&batch).unwrap();
     drop(opened);
     let before = segments(&world);
-    let refused = open(&world, &small()).err().expect("it is not known");
+    let refused = open(&world, &small()).err().expect("the record is unknown");
     assert!(matches!(refused, StoreError::LaterRelease { .. }), "{refused}");
     assert_eq!(segments(&world), before);
 }
 
 #[test]
-fn a_frame_that_a_segment_was_born_with_is_never_torn() {
-    // Opening carries the unproven last frame over; nothing is written behind it, no seal.
+fn initial_frame_of_a_segment_is_never_treated_as_torn() {
+    // Opening rewrites the unproven last frame into a new segment, with no seal after it.
     let world = three_entries(false);
-    drop(open(&world, &small()).expect("sound"));
-    let newest = segments(&world).pop().expect("there is one");
+    drop(open(&world, &small()).unwrap());
+    let newest = segments(&world).pop().expect("at least one segment");
     world.tamper(&newest, |bytes| {
         let at = bytes.windows(60).position(|w| w.iter().all(|b| *b == 0x53));
-        bytes[at.expect("it was carried over")] = 0;
+        bytes[at.expect("the frame was rewritten")] = 0;
     });
     let found = open(&world, &small()).expect("the identity is readable").recovered;
     assert!(found.logs[&LogId(1)].damaged);
 }
 
 #[test]
-fn a_segment_of_a_clone_of_the_directory_is_told() {
+fn segment_from_a_cloned_directory_is_reported() {
     let world = three_entries(true);
     let clone = world.copy();
     for (world, fill) in [(&world, 0x61), (&clone, 0x62)] {
         for index in 3..5 {
-            let mut opened = open(world, &small()).expect("sound");
-            append(&mut opened.log, &entry(1, index, fill)).expect("sound");
-            opened.log.seal(true).expect("sound");
+            let mut opened = open(world, &small()).unwrap();
+            append(&mut opened.log, &entry(1, index, fill)).unwrap();
+            opened.log.seal(true).unwrap();
         }
     }
     let paths = segments(&world);
@@ -415,39 +424,39 @@ fn a_segment_of_a_clone_of_the_directory_is_told() {
 }
 
 #[test]
-fn dropping_the_damaged_log_heals_it_and_lets_checkpoints_go_on() {
+fn dropping_a_damaged_log_repairs_it() {
     let world = three_entries(true);
     rot(&world, 0x52);
     let mut opened = open(&world, &small()).expect("the identity is readable");
     let first = segments(&world)[0].clone();
     for index in 3..60 {
-        append(&mut opened.log, &entry(1, index, 1)).expect("sound");
+        append(&mut opened.log, &entry(1, index, 1)).unwrap();
     }
-    assert!(open(&world.copy(), &small()).expect("sound").recovered.logs[&LogId(2)].damaged);
-    append(&mut opened.log, &[StorageOp::DropLog { log: LogId(2) }]).expect("sound");
-    assert!(!open(&world, &small()).expect("sound").recovered.logs.contains_key(&LogId(2)));
-    let mut opened = open(&world, &small()).expect("sound");
+    assert!(open(&world.copy(), &small()).unwrap().recovered.logs[&LogId(2)].damaged);
+    append(&mut opened.log, &[StorageOp::DropLog { log: LogId(2) }]).unwrap();
+    assert!(!open(&world, &small()).unwrap().recovered.logs.contains_key(&LogId(2)));
+    let mut opened = open(&world, &small()).unwrap();
     for index in 60..120 {
-        append(&mut opened.log, &entry(1, index, 1)).expect("sound");
+        append(&mut opened.log, &entry(1, index, 1)).unwrap();
     }
     assert!(!segments(&world).contains(&first), "no checkpoint was made");
-    let found = open(&world, &small()).expect("sound");
+    let found = open(&world, &small()).unwrap();
     assert_eq!(found.findings, []);
     assert_eq!(found.recovered.logs[&LogId(1)].entries.len(), 119);
 }
 
 #[test]
-fn a_damaged_log_is_told_at_every_start_and_the_space_of_the_others_comes_back() {
+fn damage_is_reported_at_every_start_and_space_is_still_reclaimed() {
     let damaged = |found: &Recovered| -> Vec<u64> {
         found.logs.iter().filter(|(_, held)| held.damaged).map(|(log, _)| log.0).collect()
     };
-    // Of which logs something is lost can be told, or cannot: then it is all that are there, and that of the
-    // configuration.
+    // If the frame's header is corrupt, all existing logs and the configuration log are damaged.
+    // Otherwise only log 2 is.
     for (header, expected) in [(false, [2].as_slice()), (true, &[0, 1])] {
         let world = three_entries(true);
-        let mut opened = open(&world, &small()).expect("sound");
+        let mut opened = open(&world, &small()).unwrap();
         let newer = StorageOp::Identity(opened.recovered.identity.clone());
-        append(&mut opened.log, &[newer]).expect("sound");
+        append(&mut opened.log, &[newer]).unwrap();
         drop(opened);
         let (path, at) = position_of(&world, 0x52);
         let at = if header { at / 4096 * 4096 + 50 } else { at + 30 };
@@ -456,26 +465,26 @@ fn a_damaged_log_is_told_at_every_start_and_the_space_of_the_others_comes_back()
         let mut most = 0;
         for index in 1..400 {
             let passing = [entry(3, 1, 3), vec![StorageOp::DropLog { log: LogId(3) }]].concat();
-            append(&mut opened.log, &passing).expect("sound");
-            append(&mut opened.log, &entry(1, 2 + index, 1)).expect("sound");
+            append(&mut opened.log, &passing).unwrap();
+            append(&mut opened.log, &entry(1, 2 + index, 1)).unwrap();
             most = most.max(segments(&world).len());
             if index % 40 == 0 {
-                opened = open(&world, &small()).expect("sound");
+                opened = open(&world, &small()).unwrap();
                 assert_eq!(damaged(&opened.recovered), expected, "{index}");
                 assert_eq!(opened.findings.len(), 1, "{:?}", opened.findings);
                 assert_eq!(opened.findings[0].logs.is_none(), header);
             }
         }
-        assert!(!segments(&world).contains(&path), "it is still there");
+        assert!(!segments(&world).contains(&path), "the corrupt segment was not reclaimed");
         assert!(most < 20, "{most} segments");
-        // An earlier version cannot decode the note, and goes by what stands in the header of its
-        // frame.
+        // An older release cannot decode the damage record and uses the logs listed in its frame
+        // header. Simulate that by corrupting the payload.
         let (_, findings, _) = read_only(&world, &log_dir(), Window::WHOLE).unwrap().unwrap();
         let [note] = &findings[..] else { panic!("{findings:?}") };
         world.tamper(&note.path, |bytes| {
             let payload = usize::try_from(note.offset).expect("short") + 64;
             let last = bytes[payload..payload + 1200].iter_mut().rev().find(|b| **b != 0);
-            *last.expect("it says something") ^= 1;
+            *last.expect("the record is not empty") ^= 1;
         });
         let found = open(&world, &small()).expect("the identity is readable").recovered;
         assert_eq!(damaged(&found), expected);
@@ -483,31 +492,31 @@ fn a_damaged_log_is_told_at_every_start_and_the_space_of_the_others_comes_back()
 }
 
 #[test]
-fn what_was_healed_is_not_found_damaged_again_in_a_segment_that_is_full_of_another_log() {
+fn repaired_log_is_not_damaged_again_by_a_mostly_live_segment() {
     let world = World::new();
-    let mut opened = open(&world, &small()).expect("sound");
-    append(&mut opened.log, &entry(2, 1, 0x52)).expect("sound");
+    let mut opened = open(&world, &small()).unwrap();
+    append(&mut opened.log, &entry(2, 1, 0x52)).unwrap();
     let payload = Payload::Data(Bytes::from(vec![1; 15 << 10]));
     let big = Entry { index: Index(1), term: Term(1), payload };
     let op = StorageOp::Append { log: LogId(1), entries: vec![big.clone()] };
-    append(&mut opened.log, &[op]).expect("sound");
-    opened.log.seal(true).expect("sound");
+    append(&mut opened.log, &[op]).unwrap();
+    opened.log.seal(true).unwrap();
     drop(opened);
     rot(&world, 0x52);
     let first = segments(&world)[0].clone();
     let mut opened = open(&world, &small()).expect("the identity is readable");
     assert!(opened.recovered.logs[&LogId(2)].damaged);
-    append(&mut opened.log, &[StorageOp::DropLog { log: LogId(2) }]).expect("sound");
-    append(&mut opened.log, &entry(2, 1, 0x53)).expect("sound");
-    // The others become worth a checkpoint; the first stays full of what log 1 needs.
+    append(&mut opened.log, &[StorageOp::DropLog { log: LogId(2) }]).unwrap();
+    append(&mut opened.log, &entry(2, 1, 0x53)).unwrap();
+    // Make the later segments worth a checkpoint, while the first stays full of log 1's live data.
     for _ in 0..40 {
         let passing = [entry(3, 1, 3), vec![StorageOp::DropLog { log: LogId(3) }]].concat();
-        append(&mut opened.log, &passing).expect("sound");
+        append(&mut opened.log, &passing).unwrap();
     }
     drop(opened);
     for _ in 0..3 {
-        let found = open(&world, &small()).expect("sound").recovered;
-        assert!(!found.logs[&LogId(2)].damaged, "it was healed");
+        let found = open(&world, &small()).unwrap().recovered;
+        assert!(!found.logs[&LogId(2)].damaged, "the repaired log is damaged again");
         assert_eq!(found.logs[&LogId(2)].entries.len(), 1);
         assert_eq!(found.logs[&LogId(1)].entries, std::slice::from_ref(&big));
     }
@@ -515,13 +524,13 @@ fn what_was_healed_is_not_found_damaged_again_in_a_segment_that_is_full_of_anoth
 }
 
 #[test]
-fn an_unreadable_identity_is_an_error_and_changes_nothing() {
+fn unreadable_identity_fails_the_open_without_changes() {
     let world = World::new();
-    let mut opened = open(&world, &small()).expect("sound");
+    let mut opened = open(&world, &small()).unwrap();
     let mut identity = opened.recovered.identity.clone();
     identity.name = Some("\u{71}".repeat(64));
-    append(&mut opened.log, &[StorageOp::Identity(identity)]).expect("sound");
-    opened.log.seal(true).expect("sound");
+    append(&mut opened.log, &[StorageOp::Identity(identity)]).unwrap();
+    opened.log.seal(true).unwrap();
     rot(&world, 0x71);
     let before = world.counts();
     let error = open(&world, &small()).err().expect("the newest identity is lost");
@@ -531,7 +540,7 @@ fn an_unreadable_identity_is_an_error_and_changes_nothing() {
 }
 
 #[test]
-fn a_log_of_another_node_is_refused() {
+fn log_of_another_node_is_rejected() {
     let (one, other) = (three_entries(true), three_entries(true));
     let path = segments(&one)[0].clone();
     let content = other.content(&path);
@@ -539,12 +548,13 @@ fn a_log_of_another_node_is_refused() {
     let error = open(&one, &small()).err().expect("FORMAT names another node");
     assert!(matches!(error, StoreError::WrongLog { found: Some(_), .. }), "{error}");
     one.vanish(&log_dir());
-    let error = open(&one, &small()).err().expect("a log that has gone is not a new node");
+    let error =
+        open(&one, &small()).err().expect("a missing log must not be treated as a new node");
     assert!(matches!(error, StoreError::WrongLog { found: None, .. }), "{error}");
 }
 
 #[test]
-fn a_format_of_the_future_is_refused() {
+fn newer_format_is_rejected() {
     let world = three_entries(true);
     let path = Path::new("/data/FORMAT");
     world.tamper(path, |bytes| *bytes = b"quorate 99\nnode x\n".to_vec());
@@ -553,108 +563,110 @@ fn a_format_of_the_future_is_refused() {
 }
 
 #[test]
-fn a_copy_of_the_log_inside_an_entry_is_not_taken_for_frames() {
-    // The last frame is torn, and behind its header lie blocks that were frames elsewhere.
+fn log_copy_inside_an_entry_is_not_mistaken_for_frames() {
+    // The last frame is torn, and its payload contains blocks that are valid frames elsewhere.
     let world = three_entries(false);
     let copied = world.content(&segments(&world)[0]);
-    let mut opened = open(&world, &small()).expect("sound");
+    let mut opened = open(&world, &small()).unwrap();
     let mut aligned = 0;
     for shift in 0..16 {
         let data = [vec![0; 4096 - 96 + shift], copied.clone()].concat();
         let payload = Payload::Data(Bytes::from(data));
         let entry = Entry { index: Index(1), term: Term(1), payload };
         let op = StorageOp::Append { log: LogId(9), entries: vec![entry] };
-        append(&mut opened.log, &[op]).expect("sound");
+        append(&mut opened.log, &[op]).unwrap();
         let torn = world.copy();
         let (path, at) = position_of_last_frame(&torn, LogId(9));
         let behind = &torn.content(&path)[at..];
         aligned += behind.chunks(4096).filter(|block| block.starts_with(b"QRTSEG")).count();
         torn.tamper(&path, |bytes| bytes[at + 70] ^= 1);
-        assert_eq!(open(&torn, &small()).expect("sound").findings, []);
+        assert_eq!(open(&torn, &small()).unwrap().findings, []);
     }
-    assert!(aligned > 0, "no copy came to lie on blocks");
+    assert!(aligned > 0, "no embedded copy was block-aligned");
 }
 
-/// The third entry of a log was revoked, written again and lost. A checkpoint lets the segment with
-/// the lost one go and keeps that with the first writing of it, for another log.
+/// Entry 3 of a log is truncated, rewritten and then lost. A checkpoint removes the segment with
+/// the lost version but, for another log's sake, retains the segment with the first version.
 #[test]
-fn what_was_revoked_does_not_fill_a_gap() {
+fn truncated_entry_does_not_fill_a_gap() {
     let world = World::new();
     let entry = |log, index| {
         let payload = Payload::Data(Bytes::from(vec![0xAB; 4000]));
         let entries = vec![Entry { index: Index(index), term: Term(1), payload }];
         StorageOp::Append { log: LogId(log), entries }
     };
-    let mut opened = open(&world, &small()).expect("sound");
+    let mut opened = open(&world, &small()).unwrap();
     let first: Vec<StorageOp> = (1..4).flat_map(|at| [entry(1, at), entry(2, at)]).collect();
-    append(&mut opened.log, &first).expect("sound");
-    opened.log.seal(true).expect("sound");
-    let mut log = open(&world, &small()).expect("sound").log;
-    append(&mut log, &[StorageOp::Truncate { log: LogId(1), from: Index(3) }]).expect("sound");
-    append(&mut log, &[entry(1, 3)]).expect("sound");
+    append(&mut opened.log, &first).unwrap();
+    opened.log.seal(true).unwrap();
+    let mut log = open(&world, &small()).unwrap().log;
+    append(&mut log, &[StorageOp::Truncate { log: LogId(1), from: Index(3) }]).unwrap();
+    append(&mut log, &[entry(1, 3)]).unwrap();
     let (path, at) = position_of_last_frame(&world, LogId(1));
-    append(&mut log, &[entry(1, 4)]).expect("sound");
-    log.seal(true).expect("sound");
+    append(&mut log, &[entry(1, 4)]).unwrap();
+    log.seal(true).unwrap();
     drop(log);
     world.tamper(&path, |bytes| bytes[at + 100] ^= 1);
     let entries = |opened: &Opened| -> Vec<u64> {
         let held = &opened.recovered.logs[&LogId(1)];
-        assert!(held.damaged, "the loss is told");
+        assert!(held.damaged, "the loss is reported");
         held.entries.iter().map(|entry| entry.index.0).collect()
     };
     let options = super::Options { checkpoint_bytes_min: 0, ..small() };
-    assert_eq!(entries(&open(&world, &options).expect("sound")), [1, 2]);
+    assert_eq!(entries(&open(&world, &options).unwrap()), [1, 2]);
     assert!(!segments(&world).contains(&path), "no checkpoint was written");
-    assert_eq!(entries(&open(&world, &options).expect("sound")), [1, 2]);
+    assert_eq!(entries(&open(&world, &options).unwrap()), [1, 2]);
 }
 
 #[test]
-fn an_identity_in_the_rest_of_a_cut_segment_is_not_taken_for_the_last() {
+fn identity_in_a_truncated_segment_is_not_trusted() {
     let options = super::Options { allocation_bytes: 24 << 10, ..small() };
     let world = World::new();
-    let mut opened = open(&world, &options).expect("sound");
+    let mut opened = open(&world, &options).unwrap();
     let mut identity = opened.recovered.identity.clone();
     for name in ["first", "second"] {
         identity.name = Some(name.to_owned());
-        append(&mut opened.log, &[StorageOp::Identity(identity.clone())]).expect("sound");
+        append(&mut opened.log, &[StorageOp::Identity(identity.clone())]).unwrap();
     }
     drop(opened);
-    let path = segments(&world).pop().expect("there is one");
+    let path = segments(&world).pop().expect("at least one segment");
     world.tamper(&path, |bytes| bytes.truncate(12 << 10));
     assert!(matches!(open(&world, &options), Err(StoreError::IdentityUnreadable { .. })));
 }
 
 #[test]
-fn a_lost_frame_of_very_many_logs_leaves_the_identity_known() {
+fn lost_frame_with_many_logs_keeps_the_identity_readable() {
     let world = World::new();
-    let mut log = open(&world, &small()).expect("sound").log;
+    let mut log = open(&world, &small()).unwrap().log;
     let all: Vec<StorageOp> = (1..200).flat_map(|at| entry(at, 1, 0x51)).collect();
-    append(&mut log, &all).expect("sound");
-    log.seal(true).expect("sound");
+    append(&mut log, &all).unwrap();
+    log.seal(true).unwrap();
     drop(log);
     rot(&world, 0x51);
-    let found = open(&world, &small()).expect("the identity lies before it");
-    assert!(found.recovered.logs[&LogId::CONFIGURATION].damaged, "it may be among them");
+    let found = open(&world, &small()).expect("the identity is in an earlier frame");
+    assert!(
+        found.recovered.logs[&LogId::CONFIGURATION].damaged,
+        "the configuration log may be among the affected logs"
+    );
 }
 
 #[test]
-fn a_rotten_snapshot_does_not_stop_the_log() {
+fn corrupt_snapshot_does_not_block_appends() {
     let world = World::new();
     let options = super::Options { checkpoint_bytes_min: 0, ..small() };
-    let mut log = open(&world, &options).expect("sound").log;
+    let mut log = open(&world, &options).unwrap().log;
     let data = Bytes::from(vec![0x61; 100]);
     let snapshot = Snapshot { index: Index(1), term: Term(1), data, ..Snapshot::default() };
-    append(&mut log, &[StorageOp::Snapshot { log: LogId(1), snapshot, reset: true }])
-        .expect("sound");
+    append(&mut log, &[StorageOp::Snapshot { log: LogId(1), snapshot, reset: true }]).unwrap();
     rot(&world, 0x61);
     for index in 1..60 {
-        append(&mut log, &entry(2, index, 0x52)).expect("it goes on");
+        append(&mut log, &entry(2, index, 0x52)).expect("appends continue");
     }
-    assert!(segments(&world).len() > 1, "no other segment was begun");
+    assert!(segments(&world).len() > 1, "no new segment was started");
 }
 
 #[test]
-fn what_a_kept_segment_says_in_vain_may_rot() {
+fn corruption_in_superseded_data_of_a_retained_segment_is_harmless() {
     let world = World::new();
     let long = |index| {
         let payload = Payload::Data(Bytes::from(vec![0xAB; 4000]));
@@ -663,21 +675,21 @@ fn what_a_kept_segment_says_in_vain_may_rot() {
     };
     let start = StorageOp::PeerStart { peer: NodeId(7), start: Start::new(3, 0x6161_6161_6161) };
     let batches = [vec![start], vec![long(1), long(2), long(3)]];
-    let mut log = open(&world, &small()).expect("sound").log;
-    let path = segments(&world).pop().expect("there is one");
+    let mut log = open(&world, &small()).unwrap().log;
+    let path = segments(&world).pop().expect("at least one segment");
     let at = position_of_frames(&world, &path);
-    batches.iter().for_each(|batch| append(&mut log, batch).expect("sound"));
-    log.seal(true).expect("sound");
-    open(&world, &small()).expect("sound").log.seal(true).expect("sound");
+    batches.iter().for_each(|batch| append(&mut log, batch).unwrap());
+    log.seal(true).unwrap();
+    open(&world, &small()).unwrap().log.seal(true).unwrap();
     let options = super::Options { checkpoint_bytes_min: 0, ..small() };
-    let expected = open(&world, &options).expect("sound").recovered;
+    let expected = open(&world, &options).unwrap().recovered;
     assert!(segments(&world).contains(&path), "its entries are needed");
     world.tamper(&path, |bytes| bytes[at + 80] ^= 1);
-    let found = open(&world, &options).expect("sound").recovered;
+    let found = open(&world, &options).unwrap().recovered;
     assert_eq!(found, expected);
 }
 
-/// Where the next frame will begin.
+/// Returns the offset at which the next frame will start.
 fn position_of_frames(world: &World, path: &Path) -> usize {
     let content = world.content(path);
     let mut blocks = (4096..content.len()).step_by(4096);
@@ -685,17 +697,18 @@ fn position_of_frames(world: &World, path: &Path) -> usize {
 }
 
 #[test]
-fn a_segment_that_is_not_marked_as_continued_is_so_at_the_next_start() {
+fn missing_successor_seal_is_written_at_the_next_start() {
     let world = World::new();
-    let mut log = open(&world, &small()).expect("sound").log;
-    append(&mut log, &entry(1, 1, 0x51)).expect("sound");
-    log.seal(true).expect("sound");
-    let first = segments(&world).pop().expect("there is one");
-    drop(open(&world, &small()).expect("sound"));
-    // As a crash leaves it that comes just before the mark.
-    let seal = world.content(&first).windows(4).rposition(|w| w == b"QFR1").expect("it is there");
+    let mut log = open(&world, &small()).unwrap().log;
+    append(&mut log, &entry(1, 1, 0x51)).unwrap();
+    log.seal(true).unwrap();
+    let first = segments(&world).pop().expect("at least one segment");
+    drop(open(&world, &small()).unwrap());
+    // Simulate a crash just before the seal was written.
+    let seal =
+        world.content(&first).windows(4).rposition(|w| w == b"QFR1").expect("the seal exists");
     world.tamper(&first, |bytes| bytes[seal..seal + 4096].fill(0));
-    drop(open(&world, &small()).expect("sound"));
+    drop(open(&world, &small()).unwrap());
     for path in segments(&world).iter().skip_while(|path| **path != first).skip(1) {
         world.vanish(path);
     }
@@ -704,9 +717,9 @@ fn a_segment_that_is_not_marked_as_continued_is_so_at_the_next_start() {
 }
 
 #[test]
-fn a_bad_sector_takes_only_those_entries_along_that_lie_on_it() {
+fn bad_sector_affects_only_the_entries_on_it() {
     let world = World::new();
-    let mut log = open(&world, &small()).expect("sound").log;
+    let mut log = open(&world, &small()).unwrap().log;
     let payload = |fill| Payload::Data(Bytes::from(vec![fill; 5000]));
     let entries = [0x61, 0x62, 0x63, 0x64];
     let entries = (1..).zip(entries).map(|(at, fill)| Entry {
@@ -715,42 +728,42 @@ fn a_bad_sector_takes_only_those_entries_along_that_lie_on_it() {
         payload: payload(fill),
     });
     let ops = [StorageOp::Append { log: LogId(1), entries: entries.collect() }];
-    append(&mut log, &ops).expect("sound");
+    append(&mut log, &ops).unwrap();
     let (path, at) = position_of(&world, 0x63);
     world.spoil(&path, at + 2500);
     let reader = super::super::Reader { shared: log.shared() };
     let read = |from| reader.read(LogId(1), Index(from)..Index(9), usize::MAX);
-    let indexes: Vec<u64> = read(1).expect("sound").iter().map(|entry| entry.index.0).collect();
+    let indexes: Vec<u64> = read(1).unwrap().iter().map(|entry| entry.index.0).collect();
     assert_eq!(indexes, [1, 2]);
     assert!(matches!(read(3), Err(StoreError::EntryUnreadable { index: 3, .. })));
-    assert_eq!(read(4).expect("sound").len(), 1);
+    assert_eq!(read(4).unwrap().len(), 1);
 }
 
-/// The last block of the newest segment that begins like a frame changing `log` alone.
+/// Finds the last frame in the newest segment whose header lists `log` first.
 fn position_of_last_frame(world: &World, log: LogId) -> (PathBuf, usize) {
-    let path = segments(world).pop().expect("there is one");
+    let path = segments(world).pop().expect("at least one segment");
     let content = world.content(&path);
     let blocks = (0..content.len()).step_by(4096).rev();
     let at = blocks.into_iter().find(|at| {
         content[*at..].starts_with(b"QFR1") && content[at + 64..at + 72] == log.0.to_le_bytes()
     });
-    (path, at.expect("the frame is there"))
+    (path, at.expect("the frame exists"))
 }
 
-/// Where the seal at the end of the newest segment stands: all before it is proven.
+/// Finds the seal at the end of the newest segment. All frames before it are proven.
 fn position_of_seal(world: &World) -> (PathBuf, usize) {
-    let path = segments(world).pop().expect("there is one");
+    let path = segments(world).pop().expect("at least one segment");
     let content = world.content(&path);
     let mut blocks = (0..content.len()).step_by(4096).rev();
     let at = blocks.find(|at| content[*at..].starts_with(b"QFR1"));
-    (path, at.expect("it was closed in good order"))
+    (path, at.expect("the store was closed cleanly"))
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
 
     #[test]
-    fn many_rotten_places_are_harmless_or_told(
+    fn random_corruption_is_harmless_or_reported(
         history in batches(),
         seed in any::<u64>(),
         places in 1..6usize,

@@ -1,4 +1,4 @@
-//! The directory itself: one process at a time, moving aside, the ways the command line uses it.
+//! Tests of the data directory: locking, archiving and offline operations.
 
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
@@ -26,51 +26,51 @@ fn entry(index: u64) -> Vec<StorageOp> {
 }
 
 #[test]
-fn a_directory_that_is_half_moved_aside_is_known_for_a_nodes() {
+fn partly_archived_directory_is_recognized_as_a_data_directory() {
     let temp = tempfile::tempdir().expect("a scratch directory");
     let dir = temp.path();
-    std::fs::create_dir(dir.join("shards")).expect("it can be made");
-    assert!(!store::is_data_dir(dir), "anybody's");
-    // Killed after FORMAT has gone and before its copies have.
-    std::fs::write(dir.join("MOVING"), "20260131T235959Z-5eaf00d").expect("it can be written");
+    std::fs::create_dir(dir.join("shards")).expect("create the directory");
+    assert!(!store::is_data_dir(dir), "an unrelated directory");
+    // Simulate a kill after FORMAT was moved but before the shards were.
+    std::fs::write(dir.join("MOVING"), "20260131T235959Z-5eaf00d").expect("write the marker");
     assert!(store::is_data_dir(dir));
 }
 
 #[test]
-fn of_what_a_node_has_left_more_than_once_the_newest_is_found() {
+fn newest_archive_of_a_node_is_found() {
     let temp = tempfile::tempdir().expect("a scratch directory");
     let node = NodeId(0x5eaf_00d0 << 96);
     let clusters = temp.path().join("backup").join("clusters");
     let times = [("20260131T235959Z-5eaf00d0", node), ("20260201T000000Z-5eaf00d0", node)];
     for (name, node) in times.into_iter().chain([("20260301T000000Z-1", NodeId(1))]) {
-        std::fs::create_dir_all(clusters.join(name)).expect("it can be made");
+        std::fs::create_dir_all(clusters.join(name)).expect("create the archive");
         let format = format!("quorate 2\nnode {node}\n");
-        std::fs::write(clusters.join(name).join("FORMAT"), format).expect("it can be written");
+        std::fs::write(clusters.join(name).join("FORMAT"), format).expect("write FORMAT");
     }
-    let found = store::put_aside(temp.path(), node).expect("it can be read");
+    let found = store::put_aside(temp.path(), node).expect("list the archives");
     assert_eq!(found, Some(clusters.join(times[1].0)));
 }
 
 #[test]
-fn a_new_directory_is_private_and_keeps_its_id() {
+fn new_directory_is_private_and_keeps_its_id() {
     let temp = tempfile::tempdir().expect("a scratch directory");
     let dir = temp.path().join("a/b");
-    let (store, recovered) = store::open(&dir, Options::default(), ignore).expect("sound");
+    let (store, recovered) = store::open(&dir, Options::default(), ignore).unwrap();
     let node = recovered.identity.node;
     assert_eq!(recovered, quorate_core::Recovered::fresh(node));
-    let mode = |path: &Path| std::fs::metadata(path).expect("it is there").permissions().mode();
+    let mode = |path: &Path| std::fs::metadata(path).expect("the path exists").permissions().mode();
     assert_eq!(mode(&dir) & 0o777, 0o700);
     assert_eq!(mode(&dir.join("log")) & 0o777, 0o700);
     assert_eq!(mode(&dir.join("FORMAT")) & 0o777, 0o600);
     drop(store);
-    let (_store, again) = store::open(&dir, Options::default(), ignore).expect("sound");
+    let (_store, again) = store::open(&dir, Options::default(), ignore).unwrap();
     assert_eq!(again.identity.node, node);
     let other = temp.path().join("other");
-    let (_store, other) = store::open(&other, Options::default(), ignore).expect("sound");
-    assert_ne!(other.identity.node, node, "two directories got one id");
+    let (_store, other) = store::open(&other, Options::default(), ignore).unwrap();
+    assert_ne!(other.identity.node, node, "two directories got the same id");
 }
 
-/// Plays both parts: run by the test runner it starts itself once more as the first process.
+/// The test re-executes its own binary as the child process that holds the lock.
 #[test]
 fn a_second_process_is_refused_and_a_killed_one_loses_nothing_acknowledged() {
     const CHILD: &str = "QUORATE_TEST_STORE_CHILD";
@@ -78,103 +78,110 @@ fn a_second_process_is_refused_and_a_killed_one_loses_nothing_acknowledged() {
         write_until_killed(Path::new(&dir));
     }
     let temp = tempfile::tempdir().expect("a scratch directory");
-    let name = "store::tests::directory::\
-                a_second_process_is_refused_and_a_killed_one_loses_nothing_acknowledged";
-    let mut child = Command::new(std::env::current_exe().expect("this program"))
+    let full_name = concat!(
+        module_path!(),
+        "::a_second_process_is_refused_and_a_killed_one_loses_nothing_acknowledged"
+    );
+    // The test harness omits the crate name.
+    let name = full_name.split_once("::").unwrap().1;
+    let mut child = Command::new(std::env::current_exe().expect("the test binary's path"))
         .args([name, "--exact", "--nocapture"])
         .env(CHILD, temp.path())
         .stdout(Stdio::piped())
         .spawn()
-        .expect("it starts once more");
+        .expect("the child starts");
     let mut acknowledged = 0;
-    let mut lines = BufReader::new(child.stdout.take().expect("it is a pipe")).lines();
+    let mut lines = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
     let mut next =
         || lines.by_ref().map_while(Result::ok).find_map(|l| l.strip_prefix("done ")?.parse().ok());
     while acknowledged < 200 {
         acknowledged = next().expect("the child writes until it is killed");
     }
-    let error = store::open(temp.path(), Options::default(), ignore).err().expect("it is locked");
+    let error = store::open(temp.path(), Options::default(), ignore)
+        .err()
+        .expect("the directory is locked");
     assert!(
         matches!(error, StoreError::Locked { holder, .. } if holder == Some(child.id())),
         "{error}"
     );
-    let dir = temp.path().canonicalize().expect("it is there");
+    let dir = temp.path().canonicalize().expect("the directory exists");
     assert!(error.to_string().contains(&dir.display().to_string()), "{error}");
     let error = store::read_only(temp.path(), Window::WHOLE).expect_err("a reader is refused too");
     assert!(matches!(error, StoreError::Locked { holder: Some(_), .. }), "{error}");
-    child.kill().expect("it still runs");
-    child.wait().expect("it was a child");
+    child.kill().expect("kill the child");
+    child.wait().expect("wait for the child");
     while let Some(more) = next() {
         acknowledged = more;
     }
-    let (_store, found) = store::open(temp.path(), Options::default(), ignore).expect("sound");
+    let (_store, found) = store::open(temp.path(), Options::default(), ignore).unwrap();
     let held = found.logs[&LogId::CONFIGURATION].entries.len() as u64;
     assert!(held >= acknowledged, "{acknowledged} were acknowledged, {held} are there");
     assert!(found.logs.values().all(|log| !log.damaged));
 }
 
 fn write_until_killed(dir: &Path) -> ! {
-    // Eight are under way at a time.
+    // Keep eight batches in flight.
     let (room, left) = sync_channel(8);
     let say = move |done: store::Completion| {
-        done.result.expect("the disk is sound");
+        done.result.expect("the write succeeds");
         println!("done {}", done.id.0);
-        left.recv().expect("it goes on");
+        left.recv().expect("the submitter is running");
     };
     let (store, _) = store::open(dir, Options::default(), say).expect("the directory is new");
     for index in 1.. {
         room.send(()).expect("the thread runs");
         store.submit(PersistId(index), &entry(index)).expect("the thread runs");
     }
-    unreachable!("the numbers do not end")
+    unreachable!("the loop runs until the process is killed")
 }
 
 #[test]
-fn the_stopped_directory_is_read_appended_to_and_given_to_a_new_node() {
+fn offline_read_append_and_new_identity() {
     let temp = tempfile::tempdir().expect("a scratch directory");
     let dir = temp.path().join("data");
     assert!(matches!(store::read_only(&dir, Window::WHOLE), Err(StoreError::Absent { .. })));
     assert!(matches!(store::append_offline(&dir, &entry(1)), Err(StoreError::Absent { .. })));
-    assert!(!dir.exists(), "looking made something");
+    assert!(!dir.exists(), "a failed offline operation created the directory");
 
     let (send, done) = channel();
     let (opened, fresh) =
         store::open(&dir, Options::default(), move |c| send.send(c).expect("heard")).expect("new");
     opened.submit(PersistId(1), &entry(1)).expect("the thread runs");
-    done.recv().expect("it completes").result.expect("the disk is sound");
+    done.recv().expect("the batch completes").result.expect("the write succeeds");
     drop(opened);
-    store::append_offline(&dir, &entry(2)).expect("sound");
+    store::append_offline(&dir, &entry(2)).unwrap();
     let before: Vec<_> = std::fs::read_dir(dir.join("log")).expect("there").flatten().collect();
-    let view = store::read_only(&dir, Window::WHOLE).expect("sound");
+    let view = store::read_only(&dir, Window::WHOLE).unwrap();
     let after: Vec<_> = std::fs::read_dir(dir.join("log")).expect("there").flatten().collect();
-    assert_eq!(before.len(), after.len(), "reading changed something");
+    assert_eq!(before.len(), after.len(), "the read-only open modified the log directory");
     assert_eq!(view.findings, []);
     assert!(view.log_bytes > 0);
     assert_eq!(view.recovered.identity, fresh.identity);
     assert_eq!(view.recovered.logs[&LogId::CONFIGURATION].entries.len(), 2);
 
-    std::fs::write(dir.join("token"), "secret").expect("the scratch directory takes it");
-    let (node, aside) = store::new_identity(&dir).expect("sound");
+    std::fs::write(dir.join("token"), "secret").expect("write a token file");
+    let (node, aside) = store::new_identity(&dir).unwrap();
     let aside = aside.expect("there was something to move");
     assert_ne!(node, fresh.identity.node);
     assert!(aside.starts_with(dir.canonicalize().expect("there").join("backup/clusters")));
     assert_eq!(std::fs::read_to_string(aside.join("token")).expect("moved"), "secret");
-    let old = store::read_only(&aside, Window::WHOLE).expect("a moved directory is whole");
+    let old =
+        store::read_only(&aside, Window::WHOLE).expect("the archive is a complete data directory");
     assert_eq!(old.recovered, view.recovered);
-    let new = store::read_only(&dir, Window::WHOLE).expect("sound");
+    let new = store::read_only(&dir, Window::WHOLE).unwrap();
     assert_eq!(new.recovered, quorate_core::Recovered::fresh(node));
 }
 
 #[test]
-fn a_node_keeps_the_lock_while_its_directory_is_moved_aside() {
+fn lock_is_held_while_archiving() {
     let temp = tempfile::tempdir().expect("a scratch directory");
     let (opened, first) = store::open(temp.path(), Options::default(), ignore).expect("new");
     let dir = opened.close();
     let locked = || matches!(DataDir::lock(temp.path()), Err(StoreError::Locked { .. }));
     assert!(locked());
-    let aside = dir.move_aside().expect("sound").expect("there was something to move");
-    assert_eq!(dir.move_aside().expect("sound"), None, "nothing is left to move");
-    let (opened, second) = dir.open(Options::default(), ignore).expect("sound");
+    let aside = dir.move_aside().unwrap().expect("there was something to move");
+    assert_eq!(dir.move_aside().unwrap(), None, "nothing is left to move");
+    let (opened, second) = dir.open(Options::default(), ignore).unwrap();
     assert!(locked());
     assert_ne!(first.identity.node, second.identity.node);
     assert_eq!(store::read_only(&aside, Window::WHOLE).expect("whole").recovered, first);
@@ -183,25 +190,25 @@ fn a_node_keeps_the_lock_while_its_directory_is_moved_aside() {
 }
 
 #[test]
-fn a_directory_that_is_a_disk_of_its_own_and_one_whose_backups_lie_on_another_are_moved_aside() {
+fn archiving_handles_lost_and_found_and_a_backup_on_another_device() {
     let now = UNIX_EPOCH + Duration::from_secs(1_769_904_000);
     for backup_is_far in [false, true] {
         let world = World::new();
-        let node = super::open(&world, &small()).expect("sound").recovered.identity.node;
-        FileSystem::make_dir(&world, &data_dir().join("lost+found")).expect("it can be made");
+        let node = super::open(&world, &small()).unwrap().recovered.identity.node;
+        FileSystem::make_dir(&world, &data_dir().join("lost+found")).expect("create lost+found");
         world.set(Faults { backup_is_far, ..Faults::default() });
-        let aside = move_aside(&world, &data_dir(), now).expect("sound").expect("moved");
+        let aside = move_aside(&world, &data_dir(), now).unwrap().expect("moved");
         assert_eq!(aside.starts_with(data_dir().join("backup")), !backup_is_far, "{aside:?}");
         assert!(world.names(&aside).contains(&"FORMAT".to_owned()));
-        assert_eq!(move_aside(&world, &data_dir(), now).expect("sound"), None, "nothing is left");
-        let next = super::open(&world, &small()).expect("sound").recovered.identity.node;
+        assert_eq!(move_aside(&world, &data_dir(), now).unwrap(), None, "nothing is left");
+        let next = super::open(&world, &small()).unwrap().recovered.identity.node;
         assert_ne!(next, node);
     }
 }
 
-/// `sudo quorate recover` is not to lock out the node, which runs as somebody else.
+/// `sudo quorate recover` must not lock out a node that runs as another user.
 #[test]
-fn what_root_writes_belongs_to_whose_directory_it_is() {
+fn files_written_by_root_inherit_the_directory_owner() {
     use std::os::unix::fs::{MetadataExt, chown};
     let temp = tempfile::tempdir().expect("a scratch directory");
     let dir = temp.path().join("node");
@@ -213,10 +220,10 @@ fn what_root_writes_belongs_to_whose_directory_it_is() {
         files.chain([dir.clone(), dir.join("log")]).collect::<Vec<_>>()
     };
     for path in all() {
-        chown(path, Some(4711), Some(4712)).expect("these tests are run by root");
+        chown(path, Some(4711), Some(4712)).expect("this test requires root");
     }
     let before = all().len();
-    store::append_offline(&dir, &entry(2)).expect("sound");
+    store::append_offline(&dir, &entry(2)).unwrap();
     assert!(all().len() > before, "there is a new segment");
     for path in all() {
         let held = path.metadata().expect("there");
@@ -224,7 +231,7 @@ fn what_root_writes_belongs_to_whose_directory_it_is() {
     }
 }
 
-/// Every file that is not the store's own note, wherever it lies now.
+/// Returns the contents of all segments and FORMAT files in `dirs`.
 fn contents(world: &World, dirs: &[PathBuf]) -> Vec<Vec<u8>> {
     let mut all: Vec<Vec<u8>> = Vec::new();
     for dir in dirs {
@@ -237,33 +244,33 @@ fn contents(world: &World, dirs: &[PathBuf]) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn a_crash_at_any_point_of_moving_aside_leaves_the_old_node_or_a_place_for_a_new_one() {
+fn crash_while_archiving_leaves_the_old_node_or_a_complete_archive() {
     move_aside_and_crash(false);
 }
 
 #[test]
-fn a_log_that_is_a_mount_point_is_moved_aside_within_it_whenever_that_is_interrupted() {
+fn crash_while_archiving_a_mounted_log_directory_is_safe() {
     move_aside_and_crash(true);
 }
 
 fn move_aside_and_crash(log_is_mounted: bool) {
     let now = UNIX_EPOCH + Duration::from_secs(1_769_904_000);
     let world = World::new();
-    let mut opened = super::open(&world, &small()).expect("sound");
-    append(&mut opened.log, &entry(1)).expect("sound");
-    opened.log.seal(true).expect("sound");
+    let mut opened = super::open(&world, &small()).unwrap();
+    append(&mut opened.log, &entry(1)).unwrap();
+    opened.log.seal(true).unwrap();
     let node = opened.recovered.identity.node;
     let before = contents(&world, &[data_dir(), data_dir().join("log")]);
     let start = world.counts().0;
     let counting = world.copy();
     let mounted = Faults { log_is_mounted, ..Faults::default() };
     counting.set(mounted.clone());
-    let target = move_aside(&counting, &data_dir(), now).expect("sound").expect("moved");
+    let target = move_aside(&counting, &data_dir(), now).unwrap().expect("moved");
     let expected = format!("/data/backup/clusters/20260201T000000Z-{}", node.short());
     assert_eq!(target, PathBuf::from(expected));
     assert_eq!(counting.names(&data_dir()).contains(&"log".to_owned()), log_is_mounted);
     let steps = counting.counts().0 - start;
-    assert_eq!(move_aside(&counting, &data_dir(), now).expect("sound"), None, "nothing is left");
+    assert_eq!(move_aside(&counting, &data_dir(), now).unwrap(), None, "nothing is left");
     let (mut kept, mut moved) = (0, 0);
     for die_at in 0..=steps {
         for seed in 0..8 {
@@ -272,7 +279,8 @@ fn move_aside_and_crash(log_is_mounted: bool) {
             let _ = move_aside(&crashed, &data_dir(), now);
             crashed.lose_power(seed ^ (die_at << 8));
             crashed.set(mounted.clone());
-            let opened = super::open(&crashed, &small()).expect("either is sound");
+            let opened =
+                super::open(&crashed, &small()).expect("the directory opens in either state");
             if opened.recovered.identity.node == node {
                 kept += 1;
                 assert_eq!(opened.recovered.logs[&LogId::CONFIGURATION].entries.len(), 1);

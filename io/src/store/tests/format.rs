@@ -1,4 +1,4 @@
-//! The codec of frames and segment headers.
+//! Tests of the encoding of frames and segment headers.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ const SEGMENT: SegmentHeader = SegmentHeader {
     node: NodeId(1 << 100),
 };
 
-/// A segment that holds one frame, at the second block.
+/// Builds a segment with one frame in its second block.
 fn segment_with_frame(touched: &Touched, payload: &[u8]) -> Vec<u8> {
     let at = Position { segment: 5, salt: 77, offset: BLOCK, number: 103, synced: 102 };
     let mut frame = Vec::new();
@@ -31,7 +31,7 @@ fn segment_with_frame(touched: &Touched, payload: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_segment_header_comes_back_as_written_and_not_with_any_bit_changed() {
+fn segment_header_round_trips_and_detects_bit_flips() {
     let block = SEGMENT.encode();
     assert_eq!(SegmentHeader::decode(&block), Some(SEGMENT));
     for bit in 0..80 * 8 {
@@ -42,7 +42,7 @@ fn a_segment_header_comes_back_as_written_and_not_with_any_bit_changed() {
 }
 
 #[test]
-fn a_frame_counts_only_in_its_own_segment_and_place() {
+fn frame_is_valid_only_in_its_own_segment_and_offset() {
     let bytes = segment_with_frame(&Touched::default(), &[9; 100]);
     assert!(FrameHeader::decode(&SEGMENT, &bytes, BLOCK).is_some());
     let other_salt = SegmentHeader { salt: 78, ..SEGMENT };
@@ -55,7 +55,7 @@ fn a_frame_counts_only_in_its_own_segment_and_place() {
 
 proptest! {
     #[test]
-    fn a_frame_comes_back_as_written_and_not_with_any_bit_changed(
+    fn frame_round_trips_and_detects_bit_flips(
         payload in prop::collection::vec(any::<u8>(), 0..9000),
         logs in prop::collection::btree_set(any::<u64>().prop_map(LogId), 0..140),
         identity in any::<bool>(),
@@ -91,7 +91,7 @@ proptest! {
     ) {
         let _ = SegmentHeader::decode(&bytes);
         let _ = FrameHeader::decode(&SEGMENT, &bytes, 0);
-        // Also behind a length and a checksum that are right.
+        // Also test arbitrary bodies with a valid length and checksum.
         let mut item = bytes;
         if sound && item.len() >= 8 {
             let length = u32::try_from(item.len() - 8).expect("it is short");

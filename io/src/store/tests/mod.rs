@@ -1,4 +1,5 @@
-//! Tests of the store, most of them on a file system that fails and forgets.
+//! Tests of the log store and their shared helpers. Most run on a simulated file system with fault
+//! injection.
 
 mod crash;
 mod damage;
@@ -22,7 +23,7 @@ use super::shared::Shared;
 use super::{Options, StoreError, read_shared};
 use world::World;
 
-/// Everything small, so that a short history goes through several segments and checkpoints.
+/// Small limits, so that a short history spans several segments and checkpoints.
 fn small() -> Options {
     Options {
         segment_bytes: 32 << 10,
@@ -38,7 +39,7 @@ fn data_dir() -> PathBuf {
     PathBuf::from("/data")
 }
 
-/// What comes back with only the newest entries in memory, against what it means.
+/// Checks recovery with small windows against the fully loaded state `whole`.
 fn check_tail(shared: &RwLock<Shared>, whole: &Recovered) {
     for entries_max in [0, 1, 3] {
         let window = Window { entries_max, bytes_max: 5000 };
@@ -51,7 +52,7 @@ fn check_tail(shared: &RwLock<Shared>, whole: &Recovered) {
             if *log != LogId::CONFIGURATION {
                 expected = expected.within(window);
             }
-            let found = found.logs.get_mut(log).expect("it is there");
+            let found = found.logs.get_mut(log).expect("the log was recovered");
             let near = |bytes: u64| bytes / 2..=bytes * 2 + 200 * expected.on_disk.bytes.min(1);
             let entries = expected.on_disk.bytes;
             assert!(near(entries).contains(&found.on_disk.bytes) || entries < 2000);
@@ -67,7 +68,7 @@ struct Opened {
     findings: Vec<Finding>,
 }
 
-/// Opens the data directory of a simulated machine.
+/// Opens the data directory on a simulated file system.
 fn open(world: &World, options: &Options) -> Result<Opened, StoreError> {
     let (log, findings) = open_log(Arc::new(world.clone()), &data_dir(), options.clone())?;
     let recovered = read_shared(&log.shared()).recovered()?;
@@ -75,19 +76,19 @@ fn open(world: &World, options: &Options) -> Result<Opened, StoreError> {
 }
 
 fn append(log: &mut Log, ops: &[StorageOp]) -> Result<(), StoreError> {
-    log.append(&Batch::encode(ops).expect("the operations keep the contract"))
+    log.append(&Batch::encode(ops).expect("a valid batch"))
 }
 
 fn log_dir() -> PathBuf {
     data_dir().join("log")
 }
 
-/// The segments there are, oldest first.
+/// Lists the segments, oldest first.
 fn segments(world: &World) -> Vec<PathBuf> {
     let names = world.names(&log_dir());
     names.iter().filter(|n| n.ends_with(".seg")).map(|n| log_dir().join(n)).collect()
 }
 
 fn parent(path: &Path) -> &Path {
-    path.parent().expect("no path here is the root")
+    path.parent().expect("the path is not the root")
 }

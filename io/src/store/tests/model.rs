@@ -1,4 +1,4 @@
-//! Histories: batches of operations that keep the contract, and the state after each.
+//! Generates histories: batches of valid operations, and the expected state after each.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -10,7 +10,7 @@ use quorate_core::{
 
 use super::world::Dice;
 
-/// One operation, still to be fitted to the state it meets.
+/// An abstract operation, which is made concrete against the current state.
 #[derive(Clone, Debug)]
 pub(super) enum Step {
     Identity(u64),
@@ -42,7 +42,7 @@ pub(super) fn batches() -> impl Strategy<Value = Vec<Vec<Step>>> {
     prop::collection::vec(prop::collection::vec(step(), 1..4), 1..16)
 }
 
-/// A step drawn from the dice, for tests that run through seeds.
+/// Draws a random step, for tests that iterate over seeds.
 fn drawn(dice: &mut Dice) -> Step {
     let log = dice.roll() % 3;
     match dice.below(15) {
@@ -73,7 +73,7 @@ pub(super) fn history(seed: u64, batches: usize) -> Vec<Vec<Step>> {
 }
 
 impl Step {
-    /// The operation this is in the given state.
+    /// Converts this step to a valid operation for `state`.
     pub(super) fn op(&self, state: &Recovered) -> StorageOp {
         let last = |log: u64| {
             let held = state.logs.get(&LogId(log));
@@ -129,7 +129,7 @@ impl Step {
     }
 }
 
-/// The batches of a history as operations, and the state before the first and after each.
+/// Returns the operations of each batch, and the states before the first batch and after each one.
 pub(super) fn play(
     start: &Recovered,
     batches: &[Vec<Step>],

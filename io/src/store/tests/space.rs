@@ -1,4 +1,4 @@
-//! How space comes back, and at what cost.
+//! Tests of space reclamation and its write amplification.
 
 use bytes::Bytes;
 use quorate_core::raft::{Entry, Index, Payload, Snapshot};
@@ -22,12 +22,12 @@ fn compacted(log: LogId, index: u64) -> StorageOp {
     StorageOp::Snapshot { log, snapshot, reset: false }
 }
 
-/// Appends entries that fill a block each, and lets go of all but the last `retain`.
+/// Appends entries of one block each, and periodically compacts all but the last `retain`.
 fn write(opened: &mut Opened, range: std::ops::Range<u64>, retain: u64) {
     for index in range {
-        append(&mut opened.log, &[entry(BUSY, index, 3900)]).expect("sound");
+        append(&mut opened.log, &[entry(BUSY, index, 3900)]).unwrap();
         if index % 10 == 0 && index > retain {
-            append(&mut opened.log, &[compacted(BUSY, index - retain)]).expect("sound");
+            append(&mut opened.log, &[compacted(BUSY, index - retain)]).unwrap();
         }
     }
 }
@@ -39,75 +39,76 @@ fn whole(opened: &Opened, log: LogId) -> Vec<Entry> {
 }
 
 #[test]
-fn what_a_log_retains_is_not_written_again_and_the_space_before_it_comes_back() {
+fn retained_entries_are_not_rewritten_and_space_is_reclaimed() {
     for retain in [20, 100, 400] {
         let world = World::new();
-        let mut opened = open(&world, &small()).expect("sound");
+        let mut opened = open(&world, &small()).unwrap();
         write(&mut opened, 1..retain * 2, retain);
         let (before, begun) = (world.bytes_written(), retain * 2);
         write(&mut opened, begun..begun + 1000, retain);
-        // Zeros are written ahead, so that each block is written twice; and the compactions.
+        // Each block is written twice because of zero-filling. The compactions add 100 frames.
         let least = 2 * 1100 * 4096;
         let more = (world.bytes_written() - before) as f64 / f64::from(least);
-        assert!(more < 1.5, "{retain} retained: {more:.2} times what must be");
+        assert!(more < 1.5, "{retain} retained: {more:.2} times the minimum bytes written");
         let held: usize = segments(&world).iter().map(|path| world.content(path).len()).sum();
         let live = usize::try_from(retain).unwrap() * 4096;
-        // Of a segment of eight blocks one is its header, one the checkpoint, and one stays free.
-        assert!(held < live * 2 + (160 << 10), "{held} bytes held for {live}");
+        // Of a segment's eight blocks, one is the header, one is the checkpoint and one stays
+        // unused.
+        assert!(held < live * 2 + (160 << 10), "{held} bytes on disk for {live} live bytes");
         let kept = whole(&opened, BUSY).len();
-        let again = open(&world, &small()).expect("sound");
+        let again = open(&world, &small()).unwrap();
         assert_eq!(whole(&again, BUSY).len(), kept);
         assert_eq!(again.findings, []);
     }
 }
 
 #[test]
-fn a_log_that_nobody_writes_does_not_hold_space_back() {
+fn idle_log_does_not_prevent_reclamation() {
     let world = World::new();
-    let mut opened = open(&world, &small()).expect("sound");
+    let mut opened = open(&world, &small()).unwrap();
     for index in 1..4 {
-        append(&mut opened.log, &[entry(IDLE, index, 500)]).expect("sound");
+        append(&mut opened.log, &[entry(IDLE, index, 500)]).unwrap();
     }
     let idle = whole(&opened, IDLE);
     write(&mut opened, 1..1000, 30);
     assert!(segments(&world).len() < 12, "{:?}", segments(&world));
     assert_eq!(whole(&opened, IDLE), idle);
-    let again = open(&world, &small()).expect("sound");
+    let again = open(&world, &small()).unwrap();
     assert_eq!(whole(&again, IDLE), idle);
 }
 
 #[test]
-fn a_log_that_was_made_anew_has_nothing_of_the_one_before_it() {
-    // The one that is dropped lies in a segment that is kept for the sake of another; the segment
-    // with the drop goes.
+fn recreated_log_inherits_nothing_from_its_predecessor() {
+    // The dropped log's data is in a segment that is retained for another log, while the segment
+    // with the drop is reclaimed.
     let world = World::new();
-    let mut opened = open(&world, &small()).expect("sound");
+    let mut opened = open(&world, &small()).unwrap();
     for index in 1..7 {
-        append(&mut opened.log, &[entry(BUSY, index, 3900)]).expect("sound");
+        append(&mut opened.log, &[entry(BUSY, index, 3900)]).unwrap();
     }
-    append(&mut opened.log, &[compacted(IDLE, 50), entry(IDLE, 51, 500)]).expect("sound");
+    append(&mut opened.log, &[compacted(IDLE, 50), entry(IDLE, 51, 500)]).unwrap();
     let state = quorate_core::HardState { term: Term(9), ..Default::default() };
-    append(&mut opened.log, &[StorageOp::HardState { log: IDLE, state }]).expect("sound");
-    append(&mut opened.log, &[StorageOp::DropLog { log: IDLE }]).expect("sound");
+    append(&mut opened.log, &[StorageOp::HardState { log: IDLE, state }]).unwrap();
+    append(&mut opened.log, &[StorageOp::DropLog { log: IDLE }]).unwrap();
     for index in 1..40 {
-        append(&mut opened.log, &[entry(LogId(6), index, 3900)]).expect("sound");
-        append(&mut opened.log, &[compacted(LogId(6), index)]).expect("sound");
+        append(&mut opened.log, &[entry(LogId(6), index, 3900)]).unwrap();
+        append(&mut opened.log, &[compacted(LogId(6), index)]).unwrap();
     }
-    append(&mut opened.log, &[entry(IDLE, 1, 500)]).expect("sound");
+    append(&mut opened.log, &[entry(IDLE, 1, 500)]).unwrap();
     let kept = segments(&world);
     assert!(kept[0].ends_with("0000000000000001.seg"), "{kept:?}");
     assert!(!kept.iter().any(|path| path.ends_with("0000000000000002.seg")), "{kept:?}");
     let expected = read_shared(&opened.log.shared()).recovered().expect("readable");
-    let again = open(&world, &small()).expect("sound");
+    let again = open(&world, &small()).unwrap();
     assert_eq!(again.recovered, expected);
     assert_eq!(again.recovered.logs[&IDLE].snapshot.index, Index::ZERO);
     assert_eq!(again.recovered.logs[&IDLE].hard_state.term, Term::ZERO);
 }
 
 #[test]
-fn entries_behind_a_reset_outlive_the_segment_with_the_reset() {
-    // A log goes back to an earlier index, as when a server joins a cluster younger than its own.
-    // The segment that says so goes; those before and behind it are kept.
+fn entries_after_a_reset_survive_reclaiming_the_reset() {
+    // A log is reset to a lower index, as when a server joins a younger cluster. The segment with
+    // the reset is reclaimed, and those before and after it are retained.
     let world = World::new();
     let reset = |index| {
         let snapshot = Snapshot { index: Index(index), term: Term(1), ..Snapshot::default() };
@@ -116,24 +117,24 @@ fn entries_behind_a_reset_outlive_the_segment_with_the_reset() {
     let busy: Vec<StorageOp> = (1..4).map(|index| entry(BUSY, index, 3900)).collect();
     let idle: Vec<StorageOp> = (2..5).map(|index| entry(IDLE, index, 3900)).collect();
     for ops in [&[&[reset(5)], &busy[..]].concat()[..], &[reset(1)], &idle] {
-        let mut log = open(&world, &small()).expect("sound").log;
-        append(&mut log, ops).expect("sound");
-        log.seal(true).expect("sound");
+        let mut log = open(&world, &small()).unwrap().log;
+        append(&mut log, ops).unwrap();
+        log.seal(true).unwrap();
     }
     let options = Options { checkpoint_bytes_min: 0, ..small() };
     let before = segments(&world).len();
-    let expected = open(&world, &options).expect("sound").recovered;
+    let expected = open(&world, &options).unwrap().recovered;
     assert!(segments(&world).len() <= before, "no checkpoint was written");
     assert_eq!(expected.logs[&IDLE].entries.len(), 3);
-    let found = open(&world, &options).expect("sound");
+    let found = open(&world, &options).unwrap();
     assert_eq!(found.recovered, expected);
 }
 
 #[test]
-fn an_entry_that_cannot_be_carried_over_stays_where_it_is_and_the_store_goes_on() {
+fn corrupt_entry_keeps_its_segment_and_the_store_continues() {
     let world = World::new();
-    let mut opened = open(&world, &small()).expect("sound");
-    append(&mut opened.log, &[entry(IDLE, 1, 500)]).expect("sound");
+    let mut opened = open(&world, &small()).unwrap();
+    append(&mut opened.log, &[entry(IDLE, 1, 500)]).unwrap();
     let first = segments(&world)[0].clone();
     world.tamper(&first, |bytes| {
         let at = bytes.windows(60).position(|w| w.iter().all(|b| *b == 1)).expect("the entry");
@@ -143,34 +144,34 @@ fn an_entry_that_cannot_be_carried_over_stays_where_it_is_and_the_store_goes_on(
     assert!(segments(&world).contains(&first));
     assert!(segments(&world).len() < 12);
     let reader = super::super::Reader { shared: opened.log.shared() };
-    let error = reader.read(IDLE, Index(1)..Index(2), 1000).expect_err("it has rotted");
+    let error = reader.read(IDLE, Index(1)..Index(2), 1000).expect_err("the entry is corrupt");
     assert!(matches!(error, StoreError::EntryUnreadable { index: 1, .. }));
-    let again = open(&world, &small()).expect("sound");
+    let again = open(&world, &small()).unwrap();
     assert!(again.recovered.logs[&IDLE].damaged && !again.recovered.logs[&BUSY].damaged);
 }
 
 #[test]
-fn a_checkpoint_carries_no_more_than_its_bound() {
+fn checkpoint_respects_the_carry_limit() {
     let world = World::new();
     let options = Options { carry_bytes_max: 9000, ..small() };
-    let mut opened = open(&world, &options).expect("sound");
-    // In each segment one entry of some four kilobytes stays.
+    let mut opened = open(&world, &options).unwrap();
+    // One live entry of about 4 KB remains in each segment.
     for index in 1..200 {
-        append(&mut opened.log, &[entry(BUSY, index, 3900)]).expect("sound");
-        append(&mut opened.log, &[compacted(BUSY, index)]).expect("sound");
+        append(&mut opened.log, &[entry(BUSY, index, 3900)]).unwrap();
+        append(&mut opened.log, &[compacted(BUSY, index)]).unwrap();
         if index % 6 == 0 {
-            append(&mut opened.log, &[entry(IDLE, index / 6, 3900)]).expect("sound");
+            append(&mut opened.log, &[entry(IDLE, index / 6, 3900)]).unwrap();
         }
     }
     assert!(segments(&world).len() < 20, "{:?}", segments(&world));
     assert_eq!(whole(&opened, IDLE).len(), 33);
-    assert_eq!(whole(&open(&world, &options).expect("sound"), IDLE).len(), 33);
+    assert_eq!(whole(&open(&world, &options).unwrap(), IDLE).len(), 33);
 }
 
 #[test]
-fn a_bounded_read_takes_what_fits_and_the_first_in_any_case() {
+fn bounded_read_returns_what_fits_and_at_least_one_entry() {
     let world = World::new();
-    let mut opened = open(&world, &small()).expect("sound");
+    let mut opened = open(&world, &small()).unwrap();
     write(&mut opened, 1..30, 100);
     let reader = super::super::Reader { shared: opened.log.shared() };
     let count = |bytes_max| {

@@ -1,5 +1,4 @@
-//! A file system in memory that loses what was not synced, fails when told to, and dies on the
-//! n-th change.
+//! An in-memory file system that simulates power loss, I/O errors and a crash at the n-th change.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,10 +9,10 @@ use std::time::Duration;
 use super::super::fs::{FileSystem, StoreFile};
 use super::parent;
 
-/// What a disk writes as a whole.
+/// The unit that the disk writes atomically.
 const SECTOR: usize = 512;
 
-/// A small deterministic stream of numbers (SplitMix64, Steele et al. 2014).
+/// A small deterministic RNG (SplitMix64, Steele et al. 2014).
 pub(super) struct Dice(pub(super) u64);
 
 impl Dice {
@@ -26,7 +25,7 @@ impl Dice {
     }
 
     pub(super) fn below(&mut self, bound: usize) -> usize {
-        usize::try_from(self.roll() % bound.max(1) as u64).expect("below a usize")
+        usize::try_from(self.roll() % bound.max(1) as u64).expect("the value fits in a usize")
     }
 }
 
@@ -40,9 +39,10 @@ enum Node {
 struct Inode {
     durable: Vec<u8>,
     current: Vec<u8>,
-    /// Written and neither synced nor given up by a failed sync.
+    /// Writes that are neither synced nor discarded by a failed sync.
     dirty: Vec<(usize, Vec<u8>)>,
-    /// Where its bad sectors begin, and after how many pauses what is there can be read again.
+    /// The offset of each bad sector, and the number of pauses after which it becomes readable
+    /// again.
     bad: BTreeMap<usize, u32>,
 }
 
@@ -52,33 +52,33 @@ struct Names {
     current: BTreeMap<String, Node>,
 }
 
-/// A change of names; a rename is one change.
+/// An atomic change of directory entries. A rename is one change.
 #[derive(Clone)]
 struct NameChange {
     unlink: Option<(usize, String)>,
     link: Option<(usize, String, Node)>,
 }
 
-/// What is to go wrong. Counters count the calls that change something.
+/// The faults to inject. Counters start at 0.
 #[derive(Default, Clone)]
 pub(super) struct Faults {
-    /// The machine dies instead of carrying out this change (counted from 0).
+    /// The machine crashes instead of performing this change.
     pub(super) die_at: Option<u64>,
-    /// This sync of a file (counted from 0) fails once, and its pages are given up.
+    /// This file sync fails, and some of its pages never reach the disk.
     pub(super) fail_sync_at: Option<u64>,
-    /// This write (counted from 0) fails once.
+    /// This write fails.
     pub(super) fail_write_at: Option<u64>,
-    /// All files together may have so many bytes.
+    /// The capacity of the disk in bytes.
     pub(super) space: Option<usize>,
-    /// Writes and reads do only a part at a time.
+    /// Reads and writes transfer only part of the requested bytes.
     pub(super) short: bool,
-    /// `backup` lies on another disk.
+    /// `backup` is on another file system.
     pub(super) backup_is_far: bool,
     /// `/data/log` is a mount point.
     pub(super) log_is_mounted: bool,
 }
 
-/// The error of a disk with a bad sector.
+/// The error returned for a bad sector.
 fn refusal() -> io::Error {
     rustix::io::Errno::IO.into()
 }
@@ -96,12 +96,12 @@ struct Disk {
     dead: bool,
 }
 
-/// A machine's disk; clones are the same disk.
+/// A simulated file system. Clones share the same state.
 #[derive(Clone)]
 pub(super) struct World(Arc<Mutex<Disk>>);
 
 impl World {
-    /// A disk with an empty, durable directory `/data`.
+    /// Creates a file system with an empty, durable `/data` directory.
     pub(super) fn new() -> Self {
         let data = Names::default();
         let entry = BTreeMap::from([("data".to_owned(), Node::Dir(1))]);
@@ -110,7 +110,7 @@ impl World {
         Self(Arc::new(Mutex::new(disk)))
     }
 
-    /// An independent copy of the disk as it is now.
+    /// Returns an independent copy of the current state.
     pub(super) fn copy(&self) -> Self {
         Self(Arc::new(Mutex::new(self.lock().clone())))
     }
@@ -119,25 +119,25 @@ impl World {
         self.lock().faults = faults;
     }
 
-    /// How many changes, syncs of files, and writes there have been.
+    /// Returns the numbers of changes, file syncs and writes so far.
     pub(super) fn counts(&self) -> (u64, u64, u64) {
         let disk = self.lock();
         (disk.changes, disk.syncs, disk.writes)
     }
 
-    /// How many bytes were written in all.
+    /// Returns the total number of bytes written.
     pub(super) fn bytes_written(&self) -> u64 {
         self.lock().bytes
     }
 
-    /// The process has died, and the machine goes on: what was written is still seen.
+    /// Simulates a process restart without a reboot, so unsynced writes remain visible.
     pub(super) fn restart_process(&self) {
         let mut disk = self.lock();
         disk.dead = false;
         disk.faults = Faults::default();
     }
 
-    /// The power fails: of what was not synced, sectors and names survive by chance.
+    /// Simulates a power failure: each unsynced sector and directory change survives at random.
     pub(super) fn lose_power(&self, seed: u64) {
         let mut dice = Dice(seed);
         let mut disk = self.lock();
@@ -147,7 +147,7 @@ impl World {
             }
             inode.current = inode.durable.clone();
         }
-        // Either the first so many changes of names survive, or any of them.
+        // Either a prefix of the directory changes survives, or an arbitrary subset.
         let journal = std::mem::take(&mut disk.journal);
         let prefix = (dice.below(2) == 0).then(|| dice.below(journal.len() + 1));
         for (at, change) in journal.into_iter().enumerate() {
@@ -163,50 +163,50 @@ impl World {
         disk.faults = Faults::default();
     }
 
-    /// The names in a directory.
+    /// Lists a directory.
     pub(super) fn names(&self, dir: &Path) -> Vec<String> {
         let disk = self.lock();
         let Ok(dir) = disk.dir(dir) else { return Vec::new() };
         disk.dirs[dir].current.keys().cloned().collect()
     }
 
-    /// Changes a file behind the back of the store, durably.
+    /// Durably modifies a file, bypassing the store.
     pub(super) fn tamper(&self, path: &Path, how: impl FnOnce(&mut Vec<u8>)) {
         let mut disk = self.lock();
-        let inode = disk.file(path).expect("the file is there");
+        let inode = disk.file(path).expect("the file exists");
         how(&mut disk.inodes[inode].current);
         disk.inodes[inode].durable = disk.inodes[inode].current.clone();
     }
 
-    /// The sector of a file that holds this byte cannot be read any more.
+    /// Makes the sector that contains byte `at` permanently unreadable.
     pub(super) fn spoil(&self, path: &Path, at: usize) {
         self.spoil_for(path, at, u32::MAX);
     }
 
-    /// The same, until there have been so many pauses.
+    /// Makes the sector that contains byte `at` unreadable for this many pauses.
     pub(super) fn spoil_for(&self, path: &Path, at: usize, pauses: u32) {
         let mut disk = self.lock();
-        let inode = disk.file(path).expect("the file is there");
+        let inode = disk.file(path).expect("the file exists");
         disk.inodes[inode].bad.insert(at / SECTOR * SECTOR, pauses);
     }
 
-    /// The bytes of a file.
+    /// Returns a file's contents.
     pub(super) fn content(&self, path: &Path) -> Vec<u8> {
         let disk = self.lock();
-        let inode = disk.file(path).expect("the file is there");
+        let inode = disk.file(path).expect("the file exists");
         disk.inodes[inode].current.clone()
     }
 
-    /// Takes a name away behind the back of the store, durably.
+    /// Durably removes a directory entry, bypassing the store.
     pub(super) fn vanish(&self, path: &Path) {
         let mut disk = self.lock();
-        let dir = disk.dir(parent(path)).expect("the directory is there");
+        let dir = disk.dir(parent(path)).expect("the directory exists");
         disk.dirs[dir].current.remove(&name(path));
         disk.dirs[dir].durable.remove(&name(path));
     }
 
     fn lock(&self) -> MutexGuard<'_, Disk> {
-        self.0.lock().expect("no test goes on after a panic")
+        self.0.lock().expect("the lock is not poisoned")
     }
 
     fn change(&self) -> io::Result<MutexGuard<'_, Disk>> {
@@ -215,7 +215,11 @@ impl World {
             disk.dead = true;
         }
         disk.changes += 1;
-        if disk.dead { Err(io::Error::other("the machine is dead")) } else { Ok(disk) }
+        if disk.dead {
+            Err(io::Error::other("the simulated machine has crashed"))
+        } else {
+            Ok(disk)
+        }
     }
 }
 
@@ -230,7 +234,7 @@ fn write_at(bytes: &mut Vec<u8>, offset: usize, new: &[u8]) {
     bytes[offset..offset + new.len()].copy_from_slice(new);
 }
 
-/// Writes some of the sectors of `new`; all, or none, a good part of the time.
+/// Writes a random subset of the sectors of `new`, with a bias towards all or none.
 fn write_some(bytes: &mut Vec<u8>, offset: usize, new: &[u8], dice: &mut Dice) {
     let mode = dice.below(4);
     for (at, sector) in new.chunks(SECTOR).enumerate() {
@@ -308,7 +312,7 @@ impl StoreFile for SimFile {
         if disk.faults.short && len > 1 {
             len = len.div_ceil(2);
         }
-        // What is before a bad sector is read, and the next call finds out.
+        // Return the data before a bad sector. The next call then fails.
         let from = (start + 1).saturating_sub(SECTOR);
         if let Some((bad, _)) = disk.inodes[self.inode].bad.range(from..start + len).next() {
             if *bad <= start {
@@ -357,7 +361,7 @@ impl StoreFile for SimFile {
         let mut dice = Dice(this);
         for (offset, bytes) in std::mem::take(&mut inode.dirty) {
             if failed {
-                // What did not reach the disk is clean from now on, and still seen.
+                // As on Linux, pages that did not reach the disk are marked clean and stay visible.
                 write_some(&mut inode.durable, offset, &bytes, &mut dice);
             } else {
                 write_at(&mut inode.durable, offset, &bytes);
@@ -410,7 +414,7 @@ impl FileSystem for World {
         }
         let mount = Path::new("/data/log");
         if disk.faults.log_is_mounted && from == mount {
-            // That there is something else at the new place is found out first.
+            // An existing destination is reported before the busy mount point.
             return Err(match disk.dir(to) {
                 Ok(_) => io::ErrorKind::NotADirectory.into(),
                 Err(_) => io::ErrorKind::ResourceBusy.into(),
@@ -432,7 +436,7 @@ impl FileSystem for World {
         Ok(())
     }
 
-    /// Another name for the directory comes to the same.
+    /// Models the symlink as a second name for the directory.
     fn link(&self, to: &Path, at: &Path) -> io::Result<()> {
         let mut disk = self.change()?;
         if disk.dir(at).is_ok() {

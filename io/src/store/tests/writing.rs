@@ -1,4 +1,5 @@
-//! The writing thread: order, grouping, bounds, failures; and reading entries back.
+//! Tests of the writer thread (ordering, group commit, limits and failures) and of reading entries
+//! back.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -24,7 +25,7 @@ fn entries(from: u64, to: u64, bytes: usize) -> StorageOp {
     StorageOp::Append { log: LOG, entries: (from..=to).map(entry).collect() }
 }
 
-/// A writer whose thread waits, in the completion of the first batch, until it is let go.
+/// A writer whose thread blocks in the first batch's completion until the test releases it.
 struct Held {
     world: World,
     writer: Writer,
@@ -34,14 +35,14 @@ struct Held {
 
 fn held(options: &Options) -> Held {
     let world = World::new();
-    let log = open(&world, options).expect("sound").log;
+    let log = open(&world, options).unwrap().log;
     let (send, done) = channel();
     let (go, gate) = channel::<()>();
     let mut first = true;
     let complete = move |completion: Completion| {
-        send.send(completion).expect("the test listens");
+        send.send(completion).expect("the test is receiving");
         if std::mem::take(&mut first) {
-            gate.recv().expect("the test lets it go");
+            gate.recv().expect("the test releases the thread");
         }
     };
     let writer = Writer::start(log, options.clone(), complete).expect("a thread");
@@ -50,27 +51,27 @@ fn held(options: &Options) -> Held {
 }
 
 impl Held {
-    /// The first batch is durable and the thread is in its completion.
+    /// Waits until the first batch is durable and the thread is blocked in its completion.
     fn wait_for_first(&self) {
         let first = self.done.recv().expect("the first completes");
         assert_eq!(first.id, PersistId(1));
-        first.result.expect("sound");
+        first.result.unwrap();
     }
 }
 
 #[test]
-fn all_that_waits_goes_out_with_one_write_and_one_sync_and_completes_in_order() {
+fn queued_batches_share_one_write_and_sync_and_complete_in_order() {
     let held = held(&Options::default());
     held.wait_for_first();
     let (_, syncs, writes) = held.world.counts();
     for id in 2..=100 {
         held.writer.submit(PersistId(id), &[entries(id, id, 100)]).expect("the thread runs");
     }
-    held.go.send(()).expect("it waits");
+    held.go.send(()).expect("the thread is paused");
     for id in 2..=100 {
         let completion = held.done.recv().expect("every batch completes");
         assert_eq!(completion.id, PersistId(id));
-        completion.result.expect("sound");
+        completion.result.unwrap();
         if id == 2 {
             let (_, syncs_now, writes_now) = held.world.counts();
             assert_eq!((syncs_now - syncs, writes_now - writes), (1, 1));
@@ -79,31 +80,31 @@ fn all_that_waits_goes_out_with_one_write_and_one_sync_and_completes_in_order() 
     let Held { world, writer, .. } = held;
     drop(writer);
     world.lose_power(1);
-    let recovered = open(&world, &small()).expect("sound").recovered;
+    let recovered = open(&world, &small()).unwrap().recovered;
     assert_eq!(recovered.logs[&LOG].entries.len(), 100);
 }
 
 #[test]
-fn a_group_is_bounded_in_bytes() {
+fn group_size_is_limited() {
     let held = held(&Options { group_bytes_max: 1000, ..Options::default() });
     held.wait_for_first();
     let (_, syncs, _) = held.world.counts();
     for id in 2..=9 {
         held.writer.submit(PersistId(id), &[entries(id, id, 400)]).expect("the thread runs");
     }
-    held.go.send(()).expect("it waits");
+    held.go.send(()).expect("the thread is paused");
     let results: Vec<_> = (2..=9).map(|_| held.done.recv().expect("it completes")).collect();
     assert!(results.iter().all(|completion| completion.result.is_ok()));
-    assert_eq!(held.world.counts().1 - syncs, 4, "two batches a group");
+    assert_eq!(held.world.counts().1 - syncs, 4, "two batches per group");
 }
 
 #[test]
-fn after_a_failed_sync_every_later_batch_fails_in_order() {
+fn failed_sync_fails_all_later_batches_in_order() {
     let held = held(&Options::default());
     held.wait_for_first();
     held.world.set(Faults { fail_sync_at: Some(held.world.counts().1), ..Faults::default() });
     held.writer.submit(PersistId(2), &[entries(2, 2, 10)]).expect("the thread runs");
-    held.go.send(()).expect("it waits");
+    held.go.send(()).expect("the thread is paused");
     for id in 2..=6 {
         if id > 2 {
             held.writer.submit(PersistId(id), &[entries(id, id, 10)]).expect("the thread runs");
@@ -117,7 +118,7 @@ fn after_a_failed_sync_every_later_batch_fails_in_order() {
 }
 
 #[test]
-fn a_batch_that_breaks_the_contract_stops_all_behind_it_and_none_before() {
+fn invalid_batch_fails_later_batches_but_not_earlier_ones() {
     let held = held(&Options::default());
     held.wait_for_first();
     let StorageOp::Append { log, mut entries } = entries(3, 5, 10) else { unreachable!() };
@@ -126,35 +127,35 @@ fn a_batch_that_breaks_the_contract_stops_all_behind_it_and_none_before() {
     held.writer.submit(PersistId(2), &[self::entries(2, 2, 10)]).expect("the thread runs");
     held.writer.submit(PersistId(3), &bad).expect("the thread runs");
     held.writer.submit(PersistId(4), &[self::entries(3, 3, 10)]).expect("the thread runs");
-    held.go.send(()).expect("it waits");
+    held.go.send(()).expect("the thread is paused");
     let results: Vec<_> = (2..=4).map(|_| held.done.recv().expect("it completes")).collect();
     assert!(results[0].result.is_ok());
     assert!(matches!(results[1].result, Err(StoreError::BadBatch { id: PersistId(3), .. })));
     assert!(matches!(results[2].result, Err(StoreError::Failed(_))));
     let Held { world, writer, .. } = held;
     drop(writer);
-    let recovered = open(&world, &small()).expect("sound").recovered;
+    let recovered = open(&world, &small()).unwrap().recovered;
     assert_eq!(recovered.logs[&LOG].entries.len(), 2);
 }
 
 #[test]
-fn whoever_submits_never_waits_for_the_disk() {
+fn submit_never_waits_for_the_disk() {
     let held = held(&Options::default());
     held.wait_for_first();
     for id in 2..=100 {
         held.writer.submit(PersistId(id), &[entries(id, id, 1 << 20)]).expect("the thread runs");
     }
     assert_eq!(held.writer.waiting(), 99);
-    held.go.send(()).expect("it waits");
+    held.go.send(()).expect("the thread is paused");
     for id in 2..=100 {
         assert_eq!(held.done.recv().expect("it completes").id, PersistId(id));
     }
 }
 
 #[test]
-fn a_submitter_does_not_hang_when_the_thread_is_gone() {
-    let log = open(&World::new(), &small()).expect("sound").log;
-    let complete = |_| panic!("a callback that panics, on purpose");
+fn submit_fails_after_the_thread_has_exited() {
+    let log = open(&World::new(), &small()).unwrap().log;
+    let complete = |_| panic!("deliberate panic in the callback");
     let writer = Writer::start(log, small(), complete).expect("a thread");
     let deadline = Instant::now() + Duration::from_secs(20);
     loop {
@@ -162,30 +163,30 @@ fn a_submitter_does_not_hang_when_the_thread_is_gone() {
             Err(StoreError::Closed) => break,
             other => other.expect("nothing else can fail"),
         }
-        assert!(Instant::now() < deadline, "the thread lives on");
+        assert!(Instant::now() < deadline, "the writer thread did not exit");
     }
 }
 
 #[test]
-fn an_idle_store_seals_its_last_batch_by_itself() {
+fn idle_store_seals_its_last_frame() {
     let world = World::new();
-    // With room written ahead a batch is one write, and the next write is the seal.
+    // With preallocated space a batch takes one write, so the next write is the seal.
     let options = Options { allocation_bytes: 1 << 20, ..Options::default() };
-    let log = open(&world, &options).expect("sound").log;
+    let log = open(&world, &options).unwrap().log;
     let (send, done) = channel();
     let complete = move |completion| send.send(completion).expect("the test listens");
     let writer = Writer::start(log, options, complete).expect("a thread");
     let (.., before) = world.counts();
     writer.submit(PersistId(1), &[entries(1, 1, 64)]).expect("the thread runs");
-    done.recv().expect("it completes").result.expect("sound");
+    done.recv().expect("it completes").result.unwrap();
     let deadline = Instant::now() + Duration::from_secs(20);
     while world.counts().2 < before + 2 {
         assert!(Instant::now() < deadline, "no seal was written");
         std::thread::sleep(Duration::from_millis(1));
     }
-    // As after a kill: what was written is there, nothing was closed.
+    // Simulate a kill: the writes are visible, but the store was not closed.
     let left = world.copy();
-    let path = segments(&left).pop().expect("there is one");
+    let path = segments(&left).pop().expect("at least one segment");
     left.tamper(&path, |bytes| {
         let at = bytes.windows(60).position(|w| w.iter().all(|b| *b == 0x77)).expect("the entry");
         bytes[at] = 0;
@@ -204,14 +205,14 @@ fn read(shared: &Arc<RwLock<Shared>>, from: u64, to: u64) -> Vec<u64> {
 }
 
 #[test]
-fn entries_are_read_back_over_segments_and_checkpoints() {
+fn entries_are_read_across_segments_and_checkpoints() {
     let temp = tempfile::tempdir().expect("a scratch directory");
     let (send, done) = channel();
     let complete = move |completion| send.send(completion).expect("the test listens");
     let (opened, _) = store::open(temp.path(), small(), complete).expect("new");
     let submit = |id: u64, ops: &[StorageOp]| {
         opened.submit(PersistId(id), ops).expect("the thread runs");
-        done.recv().expect("it completes").result.expect("the disk is sound");
+        done.recv().expect("it completes").result.expect("the write succeeds");
     };
     for index in 1..=100 {
         submit(index, &[entries(index, index, 2000)]);
@@ -234,17 +235,17 @@ fn entries_are_read_back_over_segments_and_checkpoints() {
     assert!(opened.log_bytes() < before, "no checkpoint was made");
     assert_eq!(indexes(1, 200), (91..=140).collect::<Vec<_>>());
     drop(opened);
-    let (opened, recovered) = store::open(temp.path(), small(), |_| {}).expect("sound");
+    let (opened, recovered) = store::open(temp.path(), small(), |_| {}).unwrap();
     let all = opened.read_entries(LOG, Index(0)..Index(u64::MAX)).expect("readable");
     assert_eq!(all, recovered.logs[&LOG].entries);
     assert_eq!(all.len(), 50);
 }
 
 #[test]
-fn only_what_is_durable_is_read_back() {
+fn only_durable_entries_are_read() {
     let world = World::new();
-    let mut opened = open(&world, &small()).expect("sound");
-    append(&mut opened.log, &[entries(1, 3, 10)]).expect("sound");
+    let mut opened = open(&world, &small()).unwrap();
+    append(&mut opened.log, &[entries(1, 3, 10)]).unwrap();
     let shared = opened.log.shared();
     assert_eq!(read(&shared, 0, 9), [1, 2, 3]);
     world.set(Faults { fail_sync_at: Some(world.counts().1), ..Faults::default() });
@@ -253,19 +254,19 @@ fn only_what_is_durable_is_read_back() {
 }
 
 #[test]
-fn an_entry_that_has_rotted_since_is_not_handed_out() {
+fn entry_corrupted_after_writing_is_not_returned() {
     let temp = tempfile::tempdir().expect("a scratch directory");
     let (send, done) = channel();
     let complete = move |completion| send.send(completion).expect("the test listens");
     let (opened, _) = store::open(temp.path(), Options::default(), complete).expect("new");
     opened.submit(PersistId(1), &[entries(1, 2, 500)]).expect("the thread runs");
-    done.recv().expect("it completes").result.expect("the disk is sound");
+    done.recv().expect("it completes").result.expect("the write succeeds");
     let path = temp.path().join("log/0000000000000001.seg");
-    let mut bytes = std::fs::read(&path).expect("it is there");
+    let mut bytes = std::fs::read(&path).expect("the segment exists");
     let at = bytes.windows(60).position(|w| w.iter().all(|b| *b == 0x77)).expect("the entry");
     bytes[at] = 0;
-    std::fs::write(&path, bytes).expect("the scratch directory takes it");
-    let error = opened.read_entries(LOG, Index(1)..Index(3)).expect_err("its checksum fails");
+    std::fs::write(&path, bytes).expect("write the corrupted segment");
+    let error = opened.read_entries(LOG, Index(1)..Index(3)).expect_err("the entry is corrupt");
     assert!(matches!(error, StoreError::EntryUnreadable { index: 1, .. }), "{error}");
-    assert_eq!(opened.read_entries(LOG, Index(2)..Index(3)).expect("sound").len(), 1);
+    assert_eq!(opened.read_entries(LOG, Index(2)..Index(3)).unwrap().len(), 1);
 }

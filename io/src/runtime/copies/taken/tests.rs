@@ -1,4 +1,4 @@
-//! Shards that have much to do, and others beside them.
+//! Tests that the receive pool isolates shards from each other and keeps each shard's order.
 
 use std::fs;
 use std::path::Path;
@@ -18,7 +18,7 @@ fn receivers(dir: &Path) -> (Receivers, UnboundedReceiver<CopyAnswered>) {
     (Receivers::new(Files::new(dir), answers).unwrap(), told)
 }
 
-/// A file that was handed to this node and takes as long to read as the test wants.
+/// Creates an uploaded file as a FIFO, so that reading it blocks until the test releases it.
 fn endless(dir: &Path, log: LogId, upload: u64) -> std::path::PathBuf {
     let dir = dir.join(format!("shards/{}/upload-{upload}", log.0));
     fs::create_dir_all(&dir).unwrap();
@@ -37,7 +37,7 @@ fn is_staged(answer: Option<CopyAnswered>, log: LogId, number: u64) -> bool {
 }
 
 #[test]
-fn a_shard_whose_file_takes_long_holds_up_no_other_and_keeps_its_order() {
+fn slow_shard_blocks_no_other_and_keeps_its_order() {
     let dir = tempfile::tempdir().unwrap();
     let (receivers, mut told) = receivers(dir.path());
     let slow = endless(dir.path(), LARGE, 5);
@@ -47,15 +47,15 @@ fn a_shard_whose_file_takes_long_holds_up_no_other_and_keeps_its_order() {
         receivers.call(OTHER, CopyCall::StageOwn { stage: stage(number), upload: 7 });
         assert!(is_staged(told.blocking_recv(), OTHER, number));
     }
-    assert!(told.try_recv().is_err(), "the large one goes on");
-    // Whoever reads it sees its end.
+    assert!(told.try_recv().is_err(), "the slow shard is still blocked");
+    // Opening and closing the FIFO gives its reader an end of file.
     drop(fs::OpenOptions::new().write(true).open(slow).unwrap());
     assert!(is_staged(told.blocking_recv(), LARGE, 1));
     assert!(is_staged(told.blocking_recv(), LARGE, 2));
 }
 
 #[test]
-fn all_that_was_given_is_done_before_the_end_and_nothing_is_kept_of_it() {
+fn shutdown_finishes_all_jobs_and_leaves_no_state() {
     let dir = tempfile::tempdir().unwrap();
     let (mut receivers, mut told) = receivers(dir.path());
     let logs = || (1..=50).map(LogId);
