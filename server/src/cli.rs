@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line definitions. The doc comments on the clap types are the `--help` text.
 
 mod interactive;
 mod membership;
@@ -18,17 +18,17 @@ pub(crate) use membership::Membership;
 pub(crate) use proxy::Proxy;
 pub(crate) use users::{User, UserRole, UserToken};
 
-/// Where a node keeps everything, unless told otherwise.
+/// Default data directory.
 pub(crate) const DATA_DEFAULT: &str = "./quorate-data";
 
-/// A cluster node for replicated SQLite databases that looks after its own life.
+/// A self-forming, Raft-replicated SQLite cluster.
 #[derive(Parser, Debug)]
 #[command(
     name = "quorate",
     version,
     max_term_width = 100,
     arg_required_else_help = true,
-    after_help = "Start three nodes on one machine; they find each other and become one cluster:\n  \
+    after_help = "Start three nodes on one machine; they discover each other and form a cluster:\n  \
         quorate start --data a\n  quorate start --data b\n  quorate start --data c\n  \
         quorate status --data a",
     after_long_help = concat_codes()
@@ -40,50 +40,50 @@ pub(crate) struct Cli {
 
 fn concat_codes() -> String {
     format!(
-        "Start three nodes on one machine; they find each other and become one cluster:\n  \
+        "Start three nodes on one machine; they discover each other and form a cluster:\n  \
          quorate start --data a\n  quorate start --data b\n  quorate start --data c\n  \
          quorate status --data a\n\n{}",
         exit::CODES
     )
 }
 
-/// What can be asked of the binary.
+/// The subcommands of `quorate`.
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Start a node: it finds its cluster and joins it, or founds one
+    /// Start a node, which joins an existing cluster or bootstraps a new one
     Start(Box<Start>),
-    /// Show the cluster as a running node sees it
+    /// Show the cluster status as seen by a running node
     Status(Status),
-    /// Let a running node leave in good order and stop
+    /// Shut down a running node gracefully
     Stop(Stop),
-    /// Change a server's place in the cluster
+    /// Remove a server, or change its role, registration or copies
     #[command(subcommand)]
     Server(Server),
-    /// Make, drop and list databases
+    /// Create, drop, configure and list databases
     #[command(subcommand)]
     Db(Db),
-    /// Say who may use the cluster over HTTP
+    /// Manage users, passwords and tokens
     #[command(subcommand)]
     User(User),
-    /// Run SQL in a database, through any node
+    /// Run SQL statements through any node
     Sql(Sql),
-    /// Type SQL, or run a file of it, through whatever node is there
+    /// Run SQL interactively or from a script, with automatic failover
     Shell(Shell),
-    /// Be the cluster on a local port: any HTTP or libSQL client, and none notices that a node goes
+    /// Run a local proxy that gives HTTP and libSQL clients automatic failover
     Proxy(Proxy),
-    /// Try it out: three nodes here, a running writer, and you kill the nodes
+    /// Run a local demo cluster with a live writer, and kill or freeze its nodes
     Playground(Playground),
-    /// Compare all copies of a database at one position, while writes go on
+    /// Check that all copies of a database are identical, without blocking writes
     Verify(Verify),
-    /// Bring a node's copies of a database up to date, or fetch them whole
+    /// Bring a node's copies of a database up to date, or force a full sync
     Sync(Sync),
-    /// Write a copy of a database to a file, while writes go on
+    /// Back up a database to a file, without blocking writes
     Backup(Backup),
-    /// Replace the content of a database, or of one shard of it, by that of a file
+    /// Replace the contents of a database or shard with a backup
     Restore(Restore),
     /// Resolve a SPLIT: join the other cluster, archiving databases whose names conflict
     Merge(crate::merge::Merge),
-    /// Go on alone with what one stopped node has, after a quorum was lost for good
+    /// Force one stopped node to become a cluster of its own after permanent quorum loss
     Recover(Recover),
     /// Print a shell completion script
     #[command(after_help = "Example:\n  source <(quorate completions bash)")]
@@ -93,7 +93,7 @@ pub(crate) enum Command {
     },
 }
 
-/// `quorate start`.
+/// Arguments of `quorate start`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -106,47 +106,47 @@ Across machines, create a cluster password once and copy the file to each of the
   quorate start --password-file password --config hazelcast.xml --db-config db-config.json
   quorate start --password-file password --http 0.0.0.0:2480 --tls-cert n1.pem --tls-key n1.key
 
-A flag wins over its environment variable, that over the configuration file, that over the
-default. SIGTERM or SIGINT (Ctrl-C) leaves in good order; a second one stops at once.")]
+Precedence, highest first: flag, environment variable, configuration file, default.
+SIGTERM or SIGINT (Ctrl-C) starts a graceful shutdown; a second signal stops the node immediately.")]
 pub(crate) struct Start {
-    /// The network configuration, as OrientDB and Hazelcast write it [default: none]
+    /// Network configuration file, in the Hazelcast format that OrientDB uses [default: none]
     #[arg(long, env = "QUORATE_CONFIG", value_name = "HAZELCAST.XML")]
     pub(crate) config: Option<PathBuf>,
-    /// Defaults of databases and servers, as OrientDB writes them (JSON) [default: none]
+    /// Defaults for databases and servers, in OrientDB's JSON format [default: none]
     #[arg(long, env = "QUORATE_DB_CONFIG", value_name = "FILE")]
     pub(crate) db_config: Option<PathBuf>,
-    /// The server's name, unique in the cluster [default: the one it had, or one made up]
+    /// Server name, unique in the cluster [default: the previous name, or a generated one]
     #[arg(long, env = "QUORATE_NAME")]
     pub(crate) name: Option<String>,
-    /// Where the node keeps everything; made if it is not there. If it belongs to another user, root goes on as
-    /// that one, who must be able to read the files that are named here
+    /// Data directory, created if missing. If root starts the node on another user's directory, the
+    /// node switches to that user, who must be able to read the files named by the other flags
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
     pub(crate) data: PathBuf,
-    /// The address to listen on for nodes and to send multicast from [default: all interfaces with
-    /// --password-file or --config, otherwise 127.0.0.1]
+    /// Address for node-to-node traffic and multicast [default: all interfaces with --password-file
+    /// or --config, otherwise 127.0.0.1]
     #[arg(long, env = "QUORATE_BIND", value_name = "IP")]
     pub(crate) bind: Option<IpAddr>,
-    /// The port for nodes; the one of the last start or the next free one, unless given here. Members
-    /// listed without a port are sought there too [default: 2434]
+    /// Port for node-to-node traffic, also assumed for members listed without a port. If omitted,
+    /// the node reuses its previous port or takes the next free one [default: 2434]
     #[arg(long, env = "QUORATE_PORT")]
     pub(crate) port: Option<u16>,
-    /// Where to serve HTTP: PORT, IP:PORT or `off`. Given here, the port must be free; by default
-    /// it is 127.0.0.1:2480 or the next free one, and from then on the same
+    /// HTTP listen address: PORT, IP:PORT or `off`. An explicit port must be free [default:
+    /// 127.0.0.1:2480 or the next free port, kept across restarts]
     #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR")]
     pub(crate) http: Option<Listen>,
-    /// The database of libSQL drivers whose URL names none, as http://HOST:PORT [default: the only
-    /// one there is]
+    /// Database for libSQL drivers whose URL has no database path, such as http://HOST:PORT
+    /// [default: the only database]
     #[arg(long, env = "QUORATE_DEFAULT_DATABASE", value_name = "NAME")]
     pub(crate) default_database: Option<String>,
-    /// Where to serve clients with Quorate's own protocol: PORT, IP:PORT or `off`; by default
-    /// 127.0.0.1:2424 or the next free one, and from then on the same
+    /// Native-protocol listen address: PORT, IP:PORT or `off` [default: 127.0.0.1:2424 or the next
+    /// free port, kept across restarts]
     #[arg(long, env = "QUORATE_CLIENT", value_name = "ADDR")]
     pub(crate) client: Option<Listen>,
-    /// Speak TLS on the ports for HTTP and for clients: a PEM file with the certificate, and those that lead to its
-    /// authority. Read anew when it changes, and on SIGHUP
+    /// PEM certificate chain; enables TLS on the HTTP and client ports. Reloaded when the file
+    /// changes and on SIGHUP
     #[arg(long, env = "QUORATE_TLS_CERT", value_name = "FILE", requires = "tls_key")]
     pub(crate) tls_cert: Option<PathBuf>,
-    /// The PEM file with the key of that certificate
+    /// PEM private key for --tls-cert
     #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
     pub(crate) tls_key: Option<PathBuf>,
     /// Nodes to join, instead of using multicast. The list may include this node, so all nodes can
@@ -159,56 +159,56 @@ pub(crate) struct Start {
     // Parsed later, because clap's errors would repeat credentials in the value.
     #[arg(long, env = "QUORATE_DISCOVER", value_name = "PROVIDER", hide_env_values = true)]
     pub(crate) discover: Vec<String>,
-    /// The group: only nodes of one group become one cluster [default: orientdb]
+    /// Cluster group name; only nodes of the same group form a cluster [default: orientdb]
     #[arg(long, env = "QUORATE_GROUP", value_name = "NAME")]
     pub(crate) group: Option<String>,
     /// A file whose first line is the cluster password, the same on every node. Without it, --config
     /// or --bind, only nodes on this machine can join
     #[arg(long, env = "QUORATE_PASSWORD_FILE", value_name = "FILE")]
     pub(crate) password_file: Option<PathBuf>,
-    /// Refuse the first database until so many servers were members at once; the node that founds
-    /// the cluster decides, so give it to all of the first ones [default: 0]
+    /// Refuse to create the first database until N servers have been members at the same time. Only
+    /// the bootstrapping node's value counts, so pass it to all initial nodes [default: 0]
     #[arg(long, env = "QUORATE_EXPECT", value_name = "N")]
     pub(crate) expect: Option<u32>,
-    /// The most megabytes a second with which each whole copy of a shard is fetched from another server, so that
-    /// the network has room for writes [default: as fast as it goes]
+    /// Rate limit for each incoming full sync, in megabytes per second, to leave bandwidth for
+    /// writes [default: unlimited]
     #[arg(long, env = "QUORATE_COPY_RATE", value_name = "MB/S",
         value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     pub(crate) copy_rate: Option<u64>,
-    /// Move what the data directory holds aside, delete nothing, and start as a new node: the way
-    /// back for a directory that was refused as StaleDisk
+    /// Move the contents of the data directory aside, deleting nothing, and start as a new node.
+    /// Use this after a StaleDisk error
     #[arg(long)]
     pub(crate) new_identity: bool,
     #[command(flatten)]
     pub(crate) membership: Membership,
-    /// The process that has started this one, with which it ends: for the nodes of a playground
+    /// Exit when this parent process exits. Used by the playground
     #[arg(long, hide = true, value_name = "PID")]
     pub(crate) ends_with: Option<u32>,
-    /// How log lines are written
+    /// Log output format
     #[arg(long, env = "QUORATE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
     pub(crate) log_format: LogFormat,
-    /// Which log lines: a level, or `target=level,...`
+    /// Log filter: a level, or `target=level,...`
     #[arg(long, env = "QUORATE_LOG", value_name = "FILTER", default_value = "info")]
     pub(crate) log: String,
 }
 
-/// How log lines are written.
+/// Log output format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Where `quorate start` serves HTTP, or clients.
+/// The value of `--http` or `--client`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Listen {
-    /// Nowhere.
+    /// Do not listen.
     Off,
-    /// On the loopback address, at this port.
+    /// Listen on this loopback port.
     Port(u16),
-    /// Exactly there.
+    /// Listen on this address.
     Addr(SocketAddr),
 }
 
@@ -224,39 +224,40 @@ impl std::str::FromStr for Listen {
         }
         text.parse()
             .map(Self::Addr)
-            .map_err(|_| "give a port (2480), IP:PORT (0.0.0.0:2480) or off")
+            .map_err(|_| "expected a port (2480), IP:PORT (0.0.0.0:2480) or off")
     }
 }
 
-/// Which running node to ask.
+/// Flags that select the node to connect to and the credentials to use.
 #[derive(Args, Debug, Clone)]
 pub(crate) struct Target {
-    /// The data directory of a node on this machine: its address and admin token are found there
+    /// Data directory of a local node, from which its address and admin token are read
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
     pub(crate) data: PathBuf,
-    /// The HTTP address of a node, instead of looking into --data: http://HOST:PORT or https://
+    /// HTTP address of a node, instead of --data: http://HOST:PORT or https://HOST:PORT
     #[arg(long, env = "QUORATE_URL", value_name = "URL")]
     pub(crate) http: Option<String>,
-    /// A token of a user. In the environment others on this machine do not see it
+    /// User token. Prefer the environment variable, which other local users cannot see
     #[arg(long, env = "QUORATE_TOKEN", value_name = "TOKEN", hide_env_values = true)]
     pub(crate) token: Option<String>,
-    /// A file with a token of a user, or with a node's admin token [default: admin.token in --data,
-    /// unless --http leads to another port than that node's, or to another machine]
+    /// File containing a user token or a node's admin token [default: admin.token in --data, unless
+    /// --http points to a different host or port]
     #[arg(long, env = "QUORATE_TOKEN_FILE", value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
-    /// A user, instead of a token: the password is taken from QUORATE_PASSWORD, or asked for
+    /// Authenticate as this user instead of with a token. The password is read from
+    /// QUORATE_PASSWORD or prompted for
     #[arg(id = "as_user", long = "user", env = "QUORATE_USER", value_name = "NAME")]
     pub(crate) user: Option<String>,
-    /// Speak TLS with the node, as with an address that begins with https://
+    /// Connect with TLS, as with an https:// address
     #[arg(long, env = "QUORATE_TLS")]
     pub(crate) tls: bool,
-    /// The authorities whose certificates are trusted (PEM) [default: those of this system]
+    /// PEM file of trusted CA certificates [default: the system trust store]
     #[arg(long, env = "QUORATE_TLS_CA", value_name = "FILE")]
     pub(crate) tls_ca: Option<PathBuf>,
 }
 
 impl Target {
-    /// The node that runs on a data directory, asked with its own token.
+    /// Targets the node running on `data`, using its admin token.
     pub(crate) fn of(data: &std::path::Path) -> Self {
         Self {
             data: data.to_owned(),
@@ -270,61 +271,62 @@ impl Target {
     }
 }
 
-/// `quorate status`.
+/// Arguments of `quorate status`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
   quorate status                          the node in ./quorate-data
   quorate status --data /srv/quorate
   quorate status --http http://127.0.0.1:2481 --json
-  quorate status --watch                  again every second, until Ctrl-C
-  quorate status --db                     who owns (X) and who has a copy (o) of each shard
-  quorate status --db shop --latency      of one database; how long its followers take
+  quorate status --watch                  refresh every second until Ctrl-C
+  quorate status --db                     owner (X) and copies (o) of each shard
+  quorate status --db shop --latency      one database, plus replication latency
   quorate status --all --json
 
-With --db, --latency and --messages the node asks all servers, for two seconds at most. What one that did
-not answer would have told is shown as `?`, and the server is named.")]
+With --db, --latency or --messages, the node queries all servers and waits up to two seconds.
+Servers that do not respond are listed, and their values are shown as `?`.")]
 pub(crate) struct Status {
     #[command(flatten)]
     pub(crate) target: Target,
-    /// The table of servers, which is shown unless another part is asked for
+    /// Show the server table (the default if no other section is selected)
     #[arg(long)]
     pub(crate) servers: bool,
-    /// For each database, or this one: owners and copies by shard and server, quorums, and whether each
-    /// shard can be written
+    /// Show the owner, copies, quorums and write availability of each shard, for all databases or
+    /// for NAME
     #[arg(long, value_name = "NAME", num_args = 0..=1, default_missing_value = "")]
     pub(crate) db: Option<String>,
-    /// How long an entry takes from its owner until it is durable at each other server
+    /// Show replication latency: the time from an owner sending an entry until it is durable on
+    /// each other server
     #[arg(long)]
     pub(crate) latency: bool,
-    /// Messages and bytes between servers, by kind; what waits, and what was dropped
+    /// Show traffic between servers by message kind, including queued and dropped messages
     #[arg(long)]
     pub(crate) messages: bool,
-    /// All of these parts
+    /// Show all sections
     #[arg(long)]
     pub(crate) all: bool,
-    /// As JSON, for programs
+    /// Print JSON
     #[arg(long)]
     pub(crate) json: bool,
     /// First wait until the node is running and ready for writes, for 60 seconds unless given
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "60")]
     pub(crate) wait: Option<u64>,
-    /// Go on showing it until stopped
+    /// Refresh until interrupted
     #[arg(long)]
     pub(crate) watch: bool,
-    /// Seconds between two looks of --watch
+    /// Refresh interval for --watch, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 1.0, requires = "watch")]
     pub(crate) interval: f64,
 }
 
 impl Status {
-    /// Whether the table of servers is shown.
+    /// Whether to show the server table.
     pub(crate) fn with_servers(&self) -> bool {
         let other = self.db.is_some() || self.latency || self.messages;
         self.servers || self.all || !other
     }
 
-    /// Where a node tells what is asked for.
+    /// The request path and query string for the selected sections.
     pub(crate) fn path(&self) -> String {
         let database = self.db.as_deref().or(self.all.then_some(""));
         let name = |name| percent_encoding::utf8_percent_encode(name, NON_ALPHANUMERIC);
@@ -341,97 +343,97 @@ impl Status {
     }
 }
 
-/// `quorate stop`.
+/// Arguments of `quorate stop`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
   quorate stop                       the node in ./quorate-data
   quorate stop --data /srv/quorate
 
-The node hands over what it coordinates first. A dynamic server is taken out of the configuration,
-a static one is recorded as AWAY and awaited.")]
+The node transfers its leadership first. A dynamic server is removed from the cluster; a static
+server is marked AWAY and remains a member.")]
 pub(crate) struct Stop {
     #[command(flatten)]
     pub(crate) target: Target,
 }
 
-/// `quorate server …`.
+/// Subcommands of `quorate server`.
 #[derive(Subcommand, Debug)]
 pub(crate) enum Server {
-    /// Take a server out of the cluster; its data directory stays as it is
+    /// Remove a server from the cluster, leaving its data directory untouched
     #[command(after_help = "Example:\n  quorate server remove db3")]
     Remove {
-        /// Its name, or its id
+        /// Server name or ID
         server: String,
         #[command(flatten)]
         target: Target,
     },
-    /// Make a server a master (votes, may coordinate) or a replica (only receives)
+    /// Make a server a master (votes and can lead) or a replica (non-voting)
     #[command(after_help = "Example:\n  quorate server set-role db3 replica")]
     SetRole {
-        /// Its name, or its id
+        /// Server name or ID
         server: String,
         /// The new role
         role: Role,
         #[command(flatten)]
         target: Target,
     },
-    /// Keep a server in the configuration when it is gone: AWAY, still counted, awaited
+    /// Keep a server in the cluster while it is down; it still counts towards the quorum
     #[command(after_help = "Example:\n  quorate server set-static db3")]
     SetStatic {
-        /// Its name, or its id
+        /// Server name or ID
         server: String,
         #[command(flatten)]
         target: Target,
     },
-    /// Let one server own a shard, and no other: while it is away there are no inserts
+    /// Pin a shard's ownership to one server; inserts fail while that server is down
     #[command(after_help = "\
 Examples:
   quorate server set-owner demo db3
   quorate server set-owner world/client_usa usa
-  quorate server set-owner demo --none          whoever is preferred owns it again")]
+  quorate server set-owner demo --none          return to automatic ownership")]
     SetOwner {
-        /// The database, and the shard unless it is `main`: DB or DB/SHARD
+        /// DB or DB/SHARD [default shard: main]
         database: String,
-        /// The name of the server: a master that has a place in the shard
+        /// Name of a master that the shard is placed on
         #[arg(required_unless_present = "none", conflicts_with = "none")]
         server: Option<String>,
-        /// No static owner any more
+        /// Remove the static owner
         #[arg(long)]
         none: bool,
         #[command(flatten)]
         target: Target,
     },
-    /// Put a server's copy of a shard out of use: it owns and answers nothing, and stays up to date
+    /// Take a copy of a shard offline: it keeps replicating but cannot own the shard or serve reads
     #[command(after_help = "\
 Examples:
   quorate server set-offline demo db3
   quorate server set-offline world/client_usa usa
-  quorate server set-online demo db3              takes it back
+  quorate server set-online demo db3              bring it back online
 
-It stays out of use, also after a restart, until it is taken back. Its vote still counts.")]
+The copy stays offline, even across restarts, until it is set online. Its vote still counts.")]
     SetOffline {
-        /// The database, and the shard unless it is `main`: DB or DB/SHARD
+        /// DB or DB/SHARD [default shard: main]
         database: String,
-        /// The server's name, or its id
+        /// Server name or ID
         server: String,
         #[command(flatten)]
         target: Target,
     },
-    /// Take back a copy that `set-offline` has put out of use
+    /// Bring a copy back online after `set-offline`
     #[command(after_help = "Example:\n  quorate server set-online demo db3")]
     SetOnline {
-        /// The database, and the shard unless it is `main`: DB or DB/SHARD
+        /// DB or DB/SHARD [default shard: main]
         database: String,
-        /// The server's name, or its id
+        /// Server name or ID
         server: String,
         #[command(flatten)]
         target: Target,
     },
-    /// Take a server out of the configuration when it is unreachable: the quorum shrinks
+    /// Remove a server automatically when it becomes unreachable, which shrinks the quorum
     #[command(after_help = "Example:\n  quorate server set-dynamic db3")]
     SetDynamic {
-        /// Its name, or its id
+        /// Server name or ID
         server: String,
         #[command(flatten)]
         target: Target,
@@ -445,18 +447,18 @@ pub(crate) enum ForeignKeys {
     Off,
 }
 
-/// `quorate db …`.
+/// Subcommands of `quorate db`.
 #[derive(Subcommand, Debug)]
 pub(crate) enum Db {
-    /// Make a database: every server that is to hold it gets a copy
+    /// Create a database
     #[command(after_help = "\
 Examples:
   quorate db create demo
   quorate db create world --db-config sharded-db-config.json")]
     Create {
-        /// Its name: 1 to 64 letters, digits, '-' and '_'
+        /// Database name: 1 to 64 letters, digits, '-' and '_'
         name: String,
-        /// Where its shards are and what its quorums are, as OrientDB writes them (JSON)
+        /// Shard placement and quorums, in OrientDB's JSON format
         #[arg(long, value_name = "FILE")]
         db_config: Option<PathBuf>,
         /// Whether foreign keys are enforced; turn off for migration tools that rebuild tables
@@ -465,58 +467,58 @@ Examples:
         #[command(flatten)]
         target: Target,
     },
-    /// Drop a database on all servers, which put its files away
+    /// Drop a database on all servers and archive its files
     #[command(after_help = "\
 Example:
   quorate db drop demo
 
-Nobody can use it any more. Its files go to backup/databases in the data directory of each server, on the
-same disk, until there is no room for another copy: remove them there to have the room back at once. To have
-it back: `quorate db create demo`, and `quorate restore demo FILE` with the copy.sqlite that lies there.")]
+Each server moves the database's files to backup/databases in its data directory. They are kept
+until the disk space is needed for another copy; delete them to free the space sooner. To undo a
+drop, run `quorate db create demo`, then `quorate restore demo FILE` with the archived copy.sqlite.")]
     Drop {
-        /// Its name
+        /// Database name
         name: String,
-        /// Do not ask at a terminal
+        /// Do not prompt for confirmation
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
         target: Target,
     },
-    /// Show a database's configuration and who holds what, or change it while it runs
+    /// Show or change a database's configuration and shard placement
     #[command(after_help = "\
 Examples:
-  quorate db config demo > demo.json            its configuration, as JSON
-  quorate db config demo --file demo.json       show what would move, ask, and do it
+  quorate db config demo > demo.json            save the configuration as JSON
+  quorate db config demo --file demo.json       preview the changes, confirm, and apply
   quorate db config demo --file demo.json --dry-run
-  quorate db config demo --drop notes --yes     drop a shard; its files are put away
+  quorate db config demo --drop notes --yes     drop a shard and archive its files
 
-A shard that the file names and the database lacks is made. One that the database has and the file
-does not name stays, and follows \"*\": only --drop drops one. The files of one that is dropped go to
-backup/databases in the data directory of each server, until there is no room for another copy.")]
+Shards that are new in the file are created. Existing shards that the file omits are kept and use
+the \"*\" entry; only --drop removes a shard. Each server moves a dropped shard's files to
+backup/databases in its data directory and keeps them until another copy needs the disk space.")]
     Config {
-        /// Its name
+        /// Database name
         name: String,
-        /// The new configuration, as OrientDB writes it (JSON)
+        /// New configuration, in OrientDB's JSON format
         #[arg(long, value_name = "FILE")]
         file: Option<PathBuf>,
-        /// A shard to drop on all servers, which put its files away; may be given several times
+        /// Drop this shard on all servers and archive its files. May be repeated
         #[arg(long, value_name = "SHARD")]
         drop: Vec<String>,
-        /// Only show what would be done
+        /// Show the changes without applying them
         #[arg(long, conflicts_with = "yes")]
         dry_run: bool,
-        /// Do it without asking
+        /// Do not prompt for confirmation
         #[arg(long)]
         yes: bool,
-        /// As JSON: with who holds what, or with what would be done
+        /// Print JSON: the configuration with the current placement, or the planned changes
         #[arg(long)]
         json: bool,
         #[command(flatten)]
         target: Target,
     },
-    /// List the databases, their shards, and how far each copy is
+    /// List databases, their shards and the status of each copy
     List {
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
         #[command(flatten)]
@@ -524,7 +526,7 @@ backup/databases in the data directory of each server, until there is no room fo
     },
 }
 
-/// `quorate sql`.
+/// Arguments of `quorate sql`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -533,149 +535,150 @@ Examples:
   quorate sql demo/client_usa \"SELECT * FROM t\" --query --json
   quorate sql demo \"CREATE INDEX by_name ON t (name)\" --timeout 600
 
-Several statements are one transaction: give them one after the other.")]
+To run several statements in one transaction, pass each as a separate argument.")]
 pub(crate) struct Sql {
-    /// The database, and the shard unless it is `main`: DB or DB/SHARD
+    /// DB or DB/SHARD [default shard: main]
     pub(crate) database: String,
-    /// The statements: all of them are done, or none
+    /// Statements to run as one transaction
     #[arg(required = true, value_name = "STATEMENT")]
     pub(crate) statements: Vec<String>,
-    /// A value for a `?`, the first for the first (one statement only): `null`, a number (7, -1.5), or text,
-    /// which is also what no number is written as (007, +7, 1.50, 1e3)
+    /// Value for the next `?` parameter (single statement only): `null`, a number (7, -1.5) or
+    /// text. Numbers in non-canonical form (007, +7, 1.50, 1e3) are bound as text
     #[arg(long = "arg", value_name = "VALUE", allow_hyphen_values = true)]
     pub(crate) args: Vec<String>,
-    /// Only read: from the copy of the node that is asked, unless the database's readQuorum is above 1
+    /// Run as a read-only query, on the node's local copy unless the database's readQuorum is above
+    /// 1
     #[arg(long)]
     pub(crate) query: bool,
-    /// With --query: see everything that was acknowledged before, wherever
+    /// With --query: see every write acknowledged before the query, by any node
     #[arg(long, requires = "query")]
     pub(crate) linearizable: bool,
-    /// With --query: see at least what the answer with this "token" (see --json) had
+    /// With --query: read data at least as new as this consistency token ("token" in --json output)
     #[arg(long, value_name = "TOKEN", requires = "query", conflicts_with = "linearizable")]
     pub(crate) since: Option<String>,
-    /// Seconds that it may wait and run. No transaction runs for longer than 10, but one statement by itself
-    /// that changes the schema, as an index of a large table; nobody else writes meanwhile
+    /// Time limit in seconds, including waiting. Transactions run for at most 10 seconds; a single
+    /// schema change, such as indexing a large table, may run longer and blocks other writes
     #[arg(long, value_name = "SECONDS", default_value_t = 10,
         value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub(crate) timeout: u64,
-    /// As JSON
+    /// Print JSON
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
     pub(crate) target: Target,
 }
 
-/// `quorate verify`.
+/// Arguments of `quorate verify`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
   quorate verify demo                       all shards
   quorate verify world --shard client_usa
-  quorate verify demo --json --timeout 600  a large one
+  quorate verify demo --json --timeout 600  a large database
 
-Each copy hashes its content at the same entry of the shard's log. Exit code 11 if one differs from
-the others or does not answer; nothing is repaired.")]
+Each copy hashes its contents at the same entry of the shard's log. The exit code is 11 if a copy
+differs or does not respond. Nothing is repaired.")]
 pub(crate) struct Verify {
-    /// The database: DB or DB/SHARD
+    /// DB or DB/SHARD
     pub(crate) database: String,
-    /// One shard only
+    /// Verify only this shard
     #[arg(long, value_name = "SHARD")]
     pub(crate) shard: Option<String>,
-    /// Seconds that the copies of a shard may take
+    /// Time limit per shard, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     pub(crate) timeout: u64,
-    /// As JSON, with the whole hashes
+    /// Print JSON, including the full hashes
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
     pub(crate) target: Target,
 }
 
-/// `quorate sync`.
+/// Arguments of `quorate sync`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
-  quorate sync demo                        what the node lacks; also where autoDeploy is off
-  quorate sync demo --full                 as a whole copy of another server's
+  quorate sync demo                        fetch missing data, even if autoDeploy is off
+  quorate sync demo --full                 fetch a snapshot from another server
   quorate sync world --shard client_usa --full --force
 
-The copy that is there serves on until the new one is whole; then it goes to backup/databases in the
-node's data directory. One in order gives way to none that holds less than is durable in it: with --force
-the node asks for 30 seconds for another server that holds as much, not counting the time in which other
-copies come to it first. If none has, or this node has no room for the copy, the old one stays, and the
-command fails and says why.")]
+The existing copy keeps serving until the new one is complete, and is then moved to
+backup/databases in the node's data directory. A healthy copy is never replaced by one that lacks
+its durable entries: with --force, the node looks for a sufficiently up-to-date donor for 30
+seconds, not counting time queued behind other transfers. If there is no such donor or not enough
+disk space, the existing copy is kept and the command fails with the reason.")]
 pub(crate) struct Sync {
-    /// The database: DB or DB/SHARD
+    /// DB or DB/SHARD
     pub(crate) database: String,
-    /// One shard only
+    /// Sync only this shard
     #[arg(long, value_name = "SHARD")]
     pub(crate) shard: Option<String>,
-    /// Fetch a whole copy, even where the log would do
+    /// Do a full sync even if replaying the log would be enough
     #[arg(long)]
     pub(crate) full: bool,
-    /// With --full: also if the copy is ONLINE and holds everything
+    /// With --full: replace the copy even if it is ONLINE and up to date
     #[arg(long, requires = "full")]
     pub(crate) force: bool,
-    /// Do not wait until it is done
+    /// Return without waiting for the sync to finish
     #[arg(long)]
     pub(crate) no_wait: bool,
-    /// Seconds to wait; the node goes on after that
+    /// Seconds to wait; the sync continues in the background after that
     #[arg(long, value_name = "SECONDS", default_value_t = 86_400)]
     pub(crate) timeout: u64,
-    /// As JSON
+    /// Print JSON
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
     pub(crate) target: Target,
 }
 
-/// `quorate backup`.
+/// Arguments of `quorate backup`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
   quorate backup demo demo.sqlite
   quorate backup world/client_usa usa.sqlite
-  quorate backup world world.sqlite          several shards: world-main.sqlite, world-client_usa.sqlite
+  quorate backup world world.sqlite          one file per shard, such as world-main.sqlite
 
-The file is the node's own copy at one entry of the shard's log, an ordinary SQLite database. The node fetches
-what it has missed before; where nobody can tell it, a warning says that the newest writes may be missing.
-Ask a node that holds a copy of the shard, or of all of them where none is named.")]
+The backup is an ordinary SQLite database: a snapshot of the node's copy at one entry of the
+shard's log. The node catches up first. If it cannot confirm that it is up to date, the command
+warns that the newest writes may be missing. The node must hold a copy of every shard to back up.")]
 pub(crate) struct Backup {
-    /// The database, and one shard of it: DB or DB/SHARD
+    /// DB (all shards) or DB/SHARD
     pub(crate) database: String,
-    /// Where to write it; must not be there yet
+    /// Output file, which must not exist yet
     pub(crate) file: PathBuf,
     #[command(flatten)]
     pub(crate) target: Target,
 }
 
-/// `quorate restore`.
+/// Arguments of `quorate restore`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
   quorate restore demo demo.sqlite
   quorate restore world/client_usa usa.sqlite --yes
 
-The file is what `quorate backup` wrote, or any SQLite database. It is checked first, then given to all
-servers that are in reach, and takes effect on all copies at one entry of the shard's log: nothing that
-was written before it stays, all that is written behind it does. What the copies held goes to
-backup/databases in each node's data directory. Any node accepts the file.
+The file can be the output of `quorate backup` or any SQLite database, and any node accepts it. It
+is validated, sent to all reachable servers, and takes effect on all copies at one entry of the
+shard's log: earlier writes are replaced, later writes are kept. Each node moves the previous
+contents to backup/databases in its data directory.
 
-If `quorate status` reports the shard as STUCK, take a backup and restore it. The restore moves past the
-entry that cannot be applied and reports which entries are lost.")]
+If `quorate status` reports the shard as STUCK, take a backup and restore it. The restore moves
+past the entry that cannot be applied and reports which entries are lost.")]
 pub(crate) struct Restore {
-    /// The database, and one shard of it: DB or DB/SHARD [default shard: main]
+    /// DB or DB/SHARD [default shard: main]
     pub(crate) database: String,
-    /// What it is to hold: an SQLite database that no program has open
+    /// SQLite database to restore; it must not be open in another program
     pub(crate) file: PathBuf,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(long)]
     pub(crate) yes: bool,
-    /// Seconds that the servers may take once the file is with the node
+    /// Time limit in seconds, counted from the end of the upload
     #[arg(long, value_name = "SECONDS", default_value_t = 3600,
         value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub(crate) timeout: u64,
-    /// As JSON
+    /// Print JSON
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -685,32 +688,33 @@ pub(crate) struct Restore {
 /// A server's role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Role {
-    /// Votes, may coordinate and own.
+    /// Votes, and can be coordinator or shard owner.
     Master,
-    /// Receives everything, counts in no quorum.
+    /// Replicates data but does not count towards any quorum.
     Replica,
 }
 
-/// `quorate recover`.
+/// Arguments of `quorate recover`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
-  quorate recover --unsafe --data /srv/quorate                      show what would be kept and lost
-  quorate recover --unsafe --data /srv/quorate --confirm 1a2b3c4d   do it
+  quorate recover --unsafe --data /srv/quorate                      preview what is kept and lost
+  quorate recover --unsafe --data /srv/quorate --confirm 1a2b3c4d   recover
 
-Only for a cluster whose quorum will never come back. The node must be stopped. Run it on ONE
-node, the one whose logs end last; every other node of the old cluster must come back with an
-empty data directory (or `start --new-identity`). Writes that only the lost servers held are gone.
+Use this only if the cluster has lost its quorum permanently. Run it on ONE stopped node, the one
+with the most recent logs. Every other node of the old cluster must rejoin with an empty data
+directory (or `start --new-identity`). Writes held only by the lost servers are lost.
 
-Also for a server that says DAMAGED and alone holds a database: what its copy of it holds is kept.")]
+It also recovers a server that reports DAMAGED and holds the only copy of a database; the contents
+of that copy are kept.")]
 pub(crate) struct Recover {
-    /// The data directory of the stopped node
+    /// Data directory of the stopped node
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
     pub(crate) data: PathBuf,
-    /// Yes, this gives up the promise that an acknowledged write is never lost
+    /// Accept that acknowledged writes may be lost
     #[arg(long = "unsafe")]
     pub(crate) accept_unsafe: bool,
-    /// The first eight digits of the cluster's id, as shown without this flag
+    /// First eight digits of the cluster ID, as printed by a run without this flag
     #[arg(long, value_name = "CLUSTER")]
     pub(crate) confirm: Option<String>,
 }
@@ -722,12 +726,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_well_formed() {
+    fn cli_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn http_takes_a_port_an_address_or_off() {
+    fn listen_parses_port_address_or_off() {
         assert_eq!("off".parse(), Ok(Listen::Off));
         assert_eq!("2481".parse(), Ok(Listen::Port(2481)));
         let any = SocketAddr::from(([0, 0, 0, 0], 80));
@@ -736,7 +740,7 @@ mod tests {
     }
 
     #[test]
-    fn help_shows_no_token_of_the_environment() {
+    fn help_hides_token_from_environment() {
         let command = Cli::command();
         let status = command.find_subcommand("status").unwrap();
         let token = status.get_arguments().find(|arg| arg.get_id() == "token").unwrap();

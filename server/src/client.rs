@@ -1,5 +1,5 @@
-//! How the other commands reach a running node: over its HTTP address, as a user, or with the node's
-//! own token.
+//! Blocking HTTP client that CLI commands use to call a running node, authenticated as a user or
+//! with the node's admin token.
 
 mod credentials;
 mod local;
@@ -24,41 +24,39 @@ use socket::Connected;
 use way::Way;
 pub(crate) use way::{reached, running};
 
-/// How long an answer may take.
+/// Default response timeout.
 const ANSWER_MAX_WAIT: Duration = Duration::from_secs(10);
-/// How long a graceful stop, or a change that has to be committed, may take.
+/// Timeout for a graceful shutdown or a change that must be committed.
 const COMMAND_MAX_WAIT: Duration = Duration::from_secs(60);
 
-/// A request that was sent, and what has come of it.
 type Sent = Result<Response<ureq::Body>, ureq::Error>;
 
-/// A way to one running node.
+/// An HTTP client for one running node.
 pub(crate) struct Client {
     url: String,
-    /// What says who asks.
     authorization: Authorization,
     agent: Agent,
     connected: Connected,
-    /// For messages: how the user named it.
+    /// The address or data directory as the user specified it, for messages.
     pub(crate) at: String,
 }
 
-/// A copy on its way.
+/// A backup download in progress.
 pub(crate) struct Download<R> {
-    /// The entry of the log that it stands at.
+    /// Index of the last log entry included in the backup.
     pub(crate) lsn: u64,
     pub(crate) bytes: u64,
-    /// Nobody could tell the node whether it has all that was acknowledged.
+    /// The node could not confirm that its copy includes every acknowledged write.
     pub(crate) may_lack_writes: bool,
     pub(crate) body: R,
 }
 
 impl Client {
-    /// Finds the node that `target` means, and what to show it.
+    /// Resolves `target` to a node address and credentials.
     ///
     /// # Errors
-    /// [`Failure::NoNode`] saying where it looked and what to do; [`Failure::Usage`] for files and
-    /// addresses that cannot be used.
+    /// [`Failure::NoNode`] if no node is running there; [`Failure::Usage`] for an unusable file or
+    /// address.
     pub(crate) fn find(target: &Target) -> Result<Self, Failure> {
         let way = match &target.http {
             Some(address) => Way::to(address, target)?,
@@ -69,7 +67,7 @@ impl Client {
             .timeout_connect(Some(Duration::from_secs(3)))
             .http_status_as_error(false)
             .proxy(None)
-            // A redirection could lead the credentials elsewhere; no node makes one.
+            // Nodes never redirect, and following a redirect could leak the credentials.
             .max_redirects(0)
             .tls_config(way.tls(target)?)
             .build();
@@ -77,10 +75,10 @@ impl Client {
         Ok(Self { url: way.url, authorization, agent, connected, at: way.at })
     }
 
-    /// Asks for what is at `path`.
+    /// Sends a GET request and parses the JSON response.
     ///
     /// # Errors
-    /// [`Failure::NoNode`] if nobody answers, [`Failure::Refused`] if the answer is an error.
+    /// [`Failure::NoNode`] if the node is unreachable, [`Failure::Refused`] for an error response.
     pub(crate) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
         self.get_within(path, ANSWER_MAX_WAIT)
     }
@@ -101,10 +99,10 @@ impl Client {
         Err(Failure::NoQuorum(format!("the node at {} is not ready: {}", self.at, reason.trim())))
     }
 
-    /// As [`Client::get`], of a node that may take so long to answer.
+    /// Like [`Client::get`], with a custom timeout.
     ///
     /// # Errors
-    /// As [`Client::get`].
+    /// See [`Client::get`].
     pub(crate) fn get_within<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -118,22 +116,22 @@ impl Client {
         self.read(request.call())
     }
 
-    /// Has the node do something that needs the token.
+    /// Sends an authenticated POST request and parses the JSON response.
     ///
     /// # Errors
-    /// As [`Client::get`]; [`Failure::OutcomeUnknown`] if the connection broke off.
+    /// See [`Client::get`]. Also [`Failure::OutcomeUnknown`] if the connection is lost.
     pub(crate) fn post<T: DeserializeOwned>(
         &self,
         path: &str,
         body: &impl Serialize,
     ) -> Result<T, Failure> {
-        self.read(self.send("changing anything", path, body, COMMAND_MAX_WAIT)?)
+        self.read(self.send("making changes", path, body, COMMAND_MAX_WAIT)?)
     }
 
-    /// Fetches a copy.
+    /// Starts downloading a backup.
     ///
     /// # Errors
-    /// As [`Client::get`].
+    /// See [`Client::get`].
     pub(crate) fn download(&self, path: &str) -> Result<Download<impl io::Read + use<>>, Failure> {
         let authorization = self.authorized("a backup")?;
         let request = self.agent.get(format!("{}{path}", self.url));
@@ -141,7 +139,10 @@ impl Client {
         let response = request.call().map_err(|error| self.unreached(&error))?;
         if !response.status().is_success() {
             self.read::<serde_json::Value>(Ok(response))?;
-            return Err(Failure::Refused(format!("the node at {} gives no copy", self.at)));
+            return Err(Failure::Refused(format!(
+                "the node at {} did not return a backup",
+                self.at
+            )));
         }
         let header =
             |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
@@ -151,16 +152,16 @@ impl Client {
         Ok(Download { lsn, bytes, may_lack_writes, body: response.into_body().into_reader() })
     }
 
-    /// Sends the node a file, and waits as long as it takes.
+    /// Uploads a file and waits for the response, with no overall timeout.
     ///
     /// # Errors
-    /// As [`Client::sql`].
+    /// See [`Client::sql`].
     pub(crate) fn upload<T: DeserializeOwned>(
         &self,
         path: &str,
         file: &mut impl io::Read,
     ) -> Result<T, Failure> {
-        let authorization = self.authorized("replacing content")?;
+        let authorization = self.authorized("a restore")?;
         let request = self.agent.post(format!("{}{path}", self.url));
         let request = request.header("authorization", authorization);
         let request = request.header("content-type", "application/vnd.sqlite3");
@@ -171,11 +172,12 @@ impl Client {
         self.outcome(request.send(ureq::SendBody::from_reader(file)))
     }
 
-    /// Has the node run SQL, for which it has `seconds`.
+    /// Runs SQL with a server-side timeout of `seconds`.
     ///
     /// # Errors
-    /// As [`Client::post`]; [`Failure::NoQuorum`] if nobody can run it, [`Failure::OutcomeUnknown`]
-    /// if it may have been done, [`Failure::Done`] if it is, on too few copies.
+    /// See [`Client::post`]. Also [`Failure::NoQuorum`] if the shard is unavailable,
+    /// [`Failure::OutcomeUnknown`] if the write may have been applied, and [`Failure::Done`] if it
+    /// was applied but on too few copies.
     pub(crate) fn sql<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -186,10 +188,10 @@ impl Client {
         self.outcome(self.send("SQL", path, body, wait.max(COMMAND_MAX_WAIT))?)
     }
 
-    /// Has the node do what may take `seconds`.
+    /// Sends a POST request for an operation that may take up to `seconds`.
     ///
     /// # Errors
-    /// As [`Client::sql`].
+    /// See [`Client::sql`].
     pub(crate) fn slow<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -197,7 +199,7 @@ impl Client {
         seconds: u64,
     ) -> Result<T, Failure> {
         let wait = Duration::from_secs(seconds).saturating_add(ANSWER_MAX_WAIT);
-        self.outcome(self.send("this", path, body, wait)?)
+        self.outcome(self.send("this operation", path, body, wait)?)
     }
 
     fn outcome<T: DeserializeOwned>(&self, sent: Sent) -> Result<T, Failure> {
@@ -208,7 +210,7 @@ impl Client {
         let told: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
         let word = |name: &str| told.get(name).and_then(|value| value.as_str()).unwrap_or_default();
         let said = match word("error") {
-            "" => format!("the node at {} answered {code}", self.at),
+            "" => format!("the node at {} returned {code}", self.at),
             said => said.to_owned(),
         };
         Err(match (code.as_u16(), word("outcome")) {
@@ -216,7 +218,7 @@ impl Client {
             (401 | 403 | 429, "") => Failure::NotAllowed(said),
             (503, _) => Failure::NoQuorum(said),
             (_, "unknown") => Failure::OutcomeUnknown(said),
-            (_, "done") => Failure::Done(format!("{said}. It is done: do not do it again")),
+            (_, "done") => Failure::Done(format!("{said}. The write was applied; do not retry it")),
             _ => Failure::Refused(said),
         })
     }
@@ -224,21 +226,22 @@ impl Client {
     fn authorized(&self, what: &str) -> Result<&str, Failure> {
         let at = &self.at;
         let give =
-            "give a token with QUORATE_TOKEN, --token or --token-file, or a name with --user";
+            "pass a token with QUORATE_TOKEN, --token or --token-file, or a user name with --user";
         match &self.authorization {
             Authorization::Header(header) => Ok(header),
             Authorization::Nothing => Err(Failure::NotAllowed(format!(
-                "{what} at {at} needs a user: {give}. On the node's own machine its data directory is \
-                 enough (--data)"
+                "{what} at {at} requires authentication: {give}. On the node's host, --data is \
+                 sufficient"
             ))),
             Authorization::Unread(why) => Err(Failure::NotAllowed(format!(
-                "{what} at {at} needs the node's own token, which cannot be read: {why}. Be the user that \
-                 the node runs as; or {give}"
+                "{what} at {at} requires the node's admin token, which cannot be read: {why}. Run \
+                 the command as the node's OS user, or {give}"
             ))),
         }
     }
 
-    /// Sends what needs the token; `what` begins the message if there is none.
+    /// Sends an authenticated POST request. `what` names the operation in the error for missing
+    /// credentials.
     fn send(
         &self,
         what: &str,
@@ -262,7 +265,9 @@ impl Client {
     fn understood<T: DeserializeOwned>(&self, body: &str) -> Result<T, Failure> {
         serde_json::from_str(body).map_err(|error| {
             let at = &self.at;
-            Failure::Refused(format!("the answer of {at} is not one of a Quorate node: {error}"))
+            Failure::Refused(format!(
+                "invalid response from {at}, which may not be a Quorate node: {error}"
+            ))
         })
     }
 
@@ -273,15 +278,17 @@ impl Client {
         }
         let error: serde_json::Value = serde_json::from_str(&body).unwrap_or_default();
         let said = error.get("error").and_then(|e| e.as_str()).unwrap_or("no reason given");
-        let said = format!("the node at {} answered {code}: {said}", self.at);
+        let said = format!("the node at {} returned {code}: {said}", self.at);
         Err(match code.as_u16() {
             401 if self.authorization.header().is_none() => {
                 let unread = match &self.authorization {
-                    Authorization::Unread(why) => format!("; the node's own cannot be read: {why}"),
+                    Authorization::Unread(why) => {
+                        format!("; cannot read the node's admin token: {why}")
+                    }
                     Authorization::Header(_) | Authorization::Nothing => String::new(),
                 };
                 Failure::NotAllowed(format!(
-                    "{said} (with this command: QUORATE_TOKEN, --token, --token-file or --user{unread})"
+                    "{said} (use QUORATE_TOKEN, --token, --token-file or --user{unread})"
                 ))
             }
             401 | 403 | 429 => Failure::NotAllowed(said),
@@ -295,19 +302,20 @@ impl Client {
             return failure;
         }
         match error {
-            ureq::Error::Io(e) if e.kind() == ErrorKind::ConnectionRefused => {
-                Failure::NoNode(format!("no node answers at {at}: nothing listens at {}", self.url))
-            }
+            ureq::Error::Io(e) if e.kind() == ErrorKind::ConnectionRefused => Failure::NoNode(
+                format!("cannot connect to a node at {at}: connection refused by {}", self.url),
+            ),
             ureq::Error::BadUri(_) | ureq::Error::Http(_) => Failure::Usage(format!(
-                "--http {at} is not an address: give http://HOST:PORT or https://HOST:PORT"
+                "invalid --http address {at}: expected http://HOST:PORT or https://HOST:PORT"
             )),
-            // Nothing was sent. What kind of error it is does not tell: the same ones end connections later.
+            // Nothing was sent. The error kind cannot show this, because the same kinds also occur
+            // on established connections.
             _ if matches!(error, ureq::Error::HostNotFound) || !self.connected.is_so() => {
-                Failure::NoNode(format!("no node answers at {at}: {error}"))
+                Failure::NoNode(format!("cannot connect to a node at {at}: {error}"))
             }
             _ => Failure::OutcomeUnknown(format!(
-                "the node at {at} did not answer to the end: {error}; it may be stopping, or very \
-                 busy"
+                "incomplete response from the node at {at}: {error}; it may be shutting down or \
+                 overloaded"
             )),
         }
     }

@@ -1,4 +1,4 @@
-//! The commands that ask a running node.
+//! The `status`, `stop`, `server` and `completions` commands.
 
 use std::io::{self, IsTerminal, Write};
 use std::thread;
@@ -15,10 +15,10 @@ use crate::table::{self, Screen};
 use crate::terminal::shell_quote;
 use crate::view::StatusView;
 
-/// Clears the terminal and goes to its first line.
+/// ANSI sequence that clears the screen and moves the cursor to the top.
 const CLEAR: &str = "\x1b[2J\x1b[H";
 
-/// `quorate status`.
+/// Runs `quorate status`.
 pub(crate) fn status(args: &Status) -> Result<(), Failure> {
     if let Some(seconds) = args.wait {
         wait_until_ready(&args.target, Duration::from_secs(seconds))?;
@@ -27,10 +27,13 @@ pub(crate) fn status(args: &Status) -> Result<(), Failure> {
         return show(&Client::find(&args.target)?.get(&args.path())?, args, false);
     }
     let pause = Duration::try_from_secs_f64(args.interval.max(0.1)).map_err(|error| {
-        Failure::Usage(format!("--interval {}: {error}; give seconds, such as 0.5", args.interval))
+        Failure::Usage(format!(
+            "invalid --interval {}: {error}; expected seconds, such as 0.5",
+            args.interval
+        ))
     })?;
     loop {
-        // Looked up each time: a node that was restarted may have another address.
+        // Resolve the node each time, because a restart may change its address.
         match Client::find(&args.target).and_then(|client| client.get(&args.path())) {
             Ok(view) => show(&view, args, true)?,
             Err(failure @ Failure::Usage(_)) => return Err(failure),
@@ -68,7 +71,7 @@ fn clear() {
 fn show(view: &StatusView, args: &Status, again: bool) -> Result<(), Failure> {
     let terminal = io::stdout().is_terminal();
     let text = if args.json {
-        // One line a look when watching, so that a program can read line by line.
+        // With --watch, print one JSON object per line.
         let text =
             if again { serde_json::to_string(view) } else { serde_json::to_string_pretty(view) };
         text.map_err(|error| Failure::Refused(error.to_string()))? + "\n"
@@ -88,7 +91,7 @@ fn show(view: &StatusView, args: &Status, again: bool) -> Result<(), Failure> {
     write_stdout(text.as_bytes())
 }
 
-/// `quorate completions`.
+/// Runs `quorate completions`.
 pub(crate) fn completions(shell: clap_complete::Shell) -> Result<(), Failure> {
     // Buffered, because the generator panics on a write error such as a closed pipe.
     let mut script = Vec::new();
@@ -99,13 +102,14 @@ pub(crate) fn completions(shell: clap_complete::Shell) -> Result<(), Failure> {
 fn write_stdout(bytes: &[u8]) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
-        // The reader of a pipe has seen enough.
+        // The reader closed the pipe, as `head` does.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => std::process::exit(0),
-        other => other.map_err(|error| Failure::Refused(format!("standard output: {error}"))),
+        other => other
+            .map_err(|error| Failure::Refused(format!("cannot write to standard output: {error}"))),
     }
 }
 
-/// `quorate stop`.
+/// Runs `quorate stop`.
 pub(crate) fn stop(args: &Stop) -> Result<(), Failure> {
     let client = Client::find(&args.target)?;
     let StopAnswer { in_good_order, reason } = client.post("/admin/stop", &json!({}))?;
@@ -116,7 +120,7 @@ pub(crate) fn stop(args: &Stop) -> Result<(), Failure> {
     Err(Failure::LeftUnheard(format!("the node at {} has stopped: {reason}", client.at)))
 }
 
-/// `quorate server …`.
+/// Runs `quorate server`.
 pub(crate) fn server(args: &Server) -> Result<(), Failure> {
     let (server, todo, target) = match args {
         Server::Remove { server, target } => (server, ToDo::Remove, target),
@@ -139,20 +143,20 @@ pub(crate) fn server(args: &Server) -> Result<(), Failure> {
     let request = ChangeRequest { server: server.clone(), todo };
     let version = changed(Client::find(target)?.post("/admin/server", &request)?)?;
     let done = match todo {
-        ToDo::Remove => "is no longer a server of the cluster",
+        ToDo::Remove => "was removed from the cluster",
         ToDo::SetMaster => "is a master",
         ToDo::SetReplica => "is a replica",
-        ToDo::SetStatic => "is static: awaited when it is gone",
-        ToDo::SetDynamic => "is dynamic: removed when it is gone",
+        ToDo::SetStatic => "is static: it remains a member while it is down",
+        ToDo::SetDynamic => "is dynamic: it is removed when it goes down",
     };
-    println!("{server} {done}; the configuration has version {version}");
+    println!("{server} {done} (configuration version {version})");
     Ok(())
 }
 
-/// The version of the configuration after a change, or why there is none.
+/// Returns the version of the cluster configuration after a change.
 ///
 /// # Errors
-/// What the cluster answered, as the kind of failure that it is.
+/// The [`Failure`] that corresponds to an unsuccessful response.
 pub(crate) fn changed(answer: ChangeAnswer) -> Result<u64, Failure> {
     match answer {
         ChangeAnswer::Done { version, pending } => {

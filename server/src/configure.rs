@@ -1,5 +1,4 @@
-//! `quorate db config`, `quorate server set-owner` and `set-offline`: showing what a database is, and changing
-//! it.
+//! The `db config`, `server set-owner`, `server set-offline` and `server set-online` commands.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,19 +11,19 @@ use crate::exit::Failure;
 use crate::http::{DatabaseRequest, DatabaseView, Preview, WouldDo};
 use crate::terminal::confirm;
 
-/// What is to be changed, and how.
+/// The change requested by the flags of `quorate db config`.
 pub(crate) struct Change<'a> {
     /// The new configuration.
     pub(crate) file: Option<&'a Path>,
     /// Shards to drop.
     pub(crate) drop: &'a [String],
-    /// Only look.
+    /// Preview only.
     pub(crate) dry_run: bool,
-    /// Do not ask.
+    /// Skip the confirmation prompt.
     pub(crate) yes: bool,
 }
 
-/// `quorate db config`.
+/// Runs `quorate db config`.
 pub(crate) fn config(
     name: &str,
     change: &Change<'_>,
@@ -32,7 +31,8 @@ pub(crate) fn config(
     target: &Target,
 ) -> Result<(), Failure> {
     let (name, None) = named(name)? else {
-        let problem = format!("'{name}': the configuration is the database's, not one shard's");
+        let problem =
+            format!("'{name}' names a shard, but the configuration applies to the whole database");
         return Err(Failure::Usage(problem));
     };
     let client = Client::find(target)?;
@@ -56,11 +56,14 @@ pub(crate) fn config(
         return Ok(());
     }
     if !change.yes {
-        confirm("do it?", "give --yes to do this, or --dry-run only to look")?;
+        confirm(
+            "apply these changes?",
+            "pass --yes to apply the changes, or --dry-run to preview them",
+        )?;
     }
     let answer = client.post("/admin/db", &request(Some(would.moves)))?;
     let version = changed(answer)?;
-    println!("done; the configuration has version {version}");
+    println!("changes applied (configuration version {version})");
     Ok(())
 }
 
@@ -70,12 +73,12 @@ fn show(client: &Client, name: &str, json: bool) -> Result<(), Failure> {
         return print(&pretty(&view)?);
     }
     print(&pretty(&view.config)?)?;
-    // Apart from the JSON, which may go to a file.
+    // Use standard error, so that the JSON can be redirected to a file.
     eprint!("{}", list(&[view]));
     Ok(())
 }
 
-/// What would come of it.
+/// Previews the effect of `request` without applying it.
 fn look(client: &Client, request: &DatabaseRequest) -> Result<WouldDo, Failure> {
     match client.post("/admin/db/preview", request)? {
         Preview::WouldDo(would) => Ok(would),
@@ -89,10 +92,10 @@ fn told(name: &str, would: &WouldDo) -> String {
         text += &format!("note: {note}\n");
     }
     if would.moves.is_nothing() {
-        return text + &format!("{name} is so already: nothing would change\n");
+        return text + &format!("{name} already has this configuration: nothing would change\n");
     }
     for (what, lines) in
-        [("settings:", &would.moves.settings), ("what moves:", &would.moves.shards)]
+        [("settings:", &would.moves.settings), ("shard changes:", &would.moves.shards)]
     {
         if !lines.is_empty() {
             text += &format!("{what}\n");
@@ -103,13 +106,13 @@ fn told(name: &str, would: &WouldDo) -> String {
         text += &format!("!!! {line}.\n");
     }
     if !would.lost.is_empty() {
-        text += "Nobody can use that any more. The files go to backup/databases in the data directory of \
-                 each server: remove them there to have the room back.\n";
+        text += "This data will no longer be accessible. Each server moves the files to \
+             backup/databases in its data directory; delete them there to free the disk space.\n";
     }
     text
 }
 
-/// `quorate server set-owner`.
+/// Runs `quorate server set-owner`.
 pub(crate) fn set_owner(
     database: &str,
     server: Option<&str>,
@@ -129,15 +132,15 @@ pub(crate) fn set_owner(
     }
     let version = changed(client.post("/admin/db", &request)?)?;
     match server {
-        Some(server) => println!(
-            "{server} owns {database}, there or not; the configuration has version {version}"
-        ),
-        None => println!("{database} has no static owner; the configuration has version {version}"),
+        Some(server) => {
+            println!("{server} is the static owner of {database} (configuration version {version})")
+        }
+        None => println!("{database} has no static owner (configuration version {version})"),
     }
     Ok(())
 }
 
-/// `quorate server set-offline` and `set-online`.
+/// Runs `quorate server set-offline` or `set-online`.
 pub(crate) fn set_offline(
     database: &str,
     server: &str,
@@ -153,9 +156,9 @@ pub(crate) fn set_offline(
     };
     let version = changed(Client::find(target)?.post("/admin/db", &request)?)?;
     let done = match offline {
-        true => "is out of use until `quorate server set-online`",
-        false => "is in use, and comes online as soon as it is up to date",
+        true => "is offline until you run `quorate server set-online`",
+        false => "is enabled and comes online as soon as it is up to date",
     };
-    println!("the copy of {database} on {server} {done}; the configuration has version {version}");
+    println!("the copy of {database} on {server} {done} (configuration version {version})");
     Ok(())
 }

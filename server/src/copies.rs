@@ -1,4 +1,4 @@
-//! `quorate sync` and `quorate backup`: whole copies, to this node and out of it.
+//! The `sync` and `backup` commands.
 
 use std::fs;
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
@@ -21,21 +21,21 @@ use crate::http::{DatabaseView, SyncBody, SyncNews};
 use crate::terminal::style;
 use crate::view::StatusView;
 
-/// How the bar of a copy is written.
+/// Template of the progress bar.
 const FORM: &str = "{prefix} [{bar:30}] {bytes}/{total_bytes} {bytes_per_sec} {msg}";
-/// How often progress is asked for.
+/// Interval between progress requests.
 const LOOK: Duration = Duration::from_millis(250);
-/// Bytes of a backup that are written at a time.
+/// Buffer size for writing a backup.
 const PART: usize = 256 * 1024;
-/// How the file of a backup that is not whole ends, and how many random characters stand before that.
+/// A partial backup is named `FILE.`, then [`RANDOM`] random characters, then this suffix.
 const UNFINISHED: &str = ".unfinished";
 const RANDOM: usize = 6;
-/// So long nothing has been written to one that a killed backup has left.
+/// A partial backup that has not been modified for this long is considered abandoned.
 const ABANDONED: Duration = Duration::from_secs(300);
-/// So long a copy may do nothing before it is said that one waits.
+/// Delay before the progress bar explains why a sync has not started.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// `quorate sync`.
+/// Runs `quorate sync`.
 pub(crate) fn sync(args: &Sync) -> Result<(), Failure> {
     let (database, in_name) = named(&args.database)?;
     let client = Client::find(&args.target)?;
@@ -62,48 +62,48 @@ fn said(database: &str, begun: &[SyncNews]) -> String {
     let mut text = String::new();
     for SyncNews { shard, start } in begun {
         let how = match start {
-            SyncStart::UpToDate => "is up to date (--full --force copies it all the same)".into(),
+            SyncStart::UpToDate => "is up to date (use --full --force to replace it anyway)".into(),
             SyncStart::Delta { from, to } => {
-                format!("goes on from the log: {from} of {to} entries")
+                format!("is catching up from the log: {from} of {to} entries")
             }
-            SyncStart::Full { .. } => "is copied whole from another server".to_owned(),
-            SyncStart::Asked => "has been asked for: autoDeploy is off".to_owned(),
+            SyncStart::Full { .. } => "is starting a full sync from another server".to_owned(),
+            SyncStart::Asked => "has been requested (autoDeploy is off)".to_owned(),
             SyncStart::NobodyElse => {
-                "stays as it is: no other server in reach has a whole copy of it".to_owned()
+                "is unchanged: no other reachable server has a complete copy".to_owned()
             }
             SyncStart::Offline => {
-                "is OFFLINE: an operator has put it out of use, and `quorate server set-online` \
-                 takes it back"
+                "is OFFLINE by operator request; run `quorate server set-online` to enable it"
                     .to_owned()
             }
-            SyncStart::NotHere => "has no place on this server".to_owned(),
+            SyncStart::NotHere => "is not placed on this server".to_owned(),
         };
         text += &format!("{database}/{shard} {how}\n");
     }
     text
 }
 
-/// What has become of a copy that is waited for.
+/// State of the sync of one copy.
 #[derive(PartialEq, Debug)]
 enum Outcome {
-    /// Nothing yet.
+    /// Still in progress.
     Open,
-    /// It is whole and online, and it is the one that was to come.
+    /// The requested copy is complete and online.
     Done,
-    /// Another one was to take its place, and none will; why.
+    /// The copy will not be replaced, for this reason.
     Failed(String),
 }
 
-/// A copy that another is to replace is whole and online all the time: what tells is which one it is.
+/// Determines the state of a sync. During a forced full sync the old copy stays complete and
+/// online, so only the generation shows whether it has been replaced.
 fn outcome(start: SyncStart, copy: &CopyNews) -> Outcome {
     let whole = copy.state == "whole";
     let is_the_old = |old| copy.generation == Some(old);
     match start {
         SyncStart::Full { replaces: Some(old) } if is_the_old(old) => match &copy.order {
             Some(CopyOrder::Failed(why)) => Outcome::Failed(why.clone()),
-            None if whole => Outcome::Failed(
-                "the node was started anew meanwhile, and does not know of the order".to_owned(),
-            ),
+            None if whole => {
+                Outcome::Failed("the node restarted and lost the sync request".to_owned())
+            }
             Some(CopyOrder::Stands) | None => Outcome::Open,
         },
         SyncStart::Delta { to, .. } if copy.lsn < to => Outcome::Open,
@@ -112,7 +112,7 @@ fn outcome(start: SyncStart, copy: &CopyNews) -> Outcome {
     }
 }
 
-/// Shows how far the copies are until all of them are whole and online.
+/// Shows progress until every awaited copy is complete and online.
 fn watch(
     client: &Client,
     database: &str,
@@ -140,13 +140,10 @@ fn watch(
                     show(bar, copy);
                     continue;
                 }
-                Outcome::Done => format!("whole and ONLINE at entry {}", copy.lsn),
+                Outcome::Done => format!("complete and ONLINE at entry {}", copy.lsn),
                 Outcome::Failed(why) => {
-                    failed.push(format!(
-                        "{database}/{} stays the copy that it was: {why}",
-                        news.shard
-                    ));
-                    "stays the copy that it was".to_owned()
+                    failed.push(format!("{database}/{} was not replaced: {why}", news.shard));
+                    "not replaced".to_owned()
                 }
             };
             bar.set_style(style("{prefix} {msg}"));
@@ -162,8 +159,8 @@ fn watch(
         if Instant::now() >= end {
             bars.iter().for_each(ProgressBar::abandon);
             return Err(Failure::OutcomeUnknown(format!(
-                "after {} seconds {open} of {} copies are not whole yet; the node goes on. See \
-                 `quorate status`",
+                "timed out after {} seconds with {open} of {} copies incomplete; the sync \
+                 continues in the background. See `quorate status`",
                 args.timeout,
                 awaited.len()
             )));
@@ -181,20 +178,20 @@ fn show(bar: &ProgressBar, copy: &CopyNews) {
             bar.set_message(format!("from {}{left}", progress.donor));
         }
         (Some(progress), _) => {
-            bar.set_message(format!("{} makes its copy ready", progress.donor));
+            bar.set_message(format!("{} is preparing a snapshot", progress.donor));
         }
         (None, Some(why)) if bar.elapsed() >= PATIENCE => {
-            bar.set_message(format!("waits for a server that can give a copy: {why}"));
+            bar.set_message(format!("waiting for a donor: {why}"));
         }
         (None, None) if copy.order == Some(CopyOrder::Stands) => {
-            bar.set_message("waits for its turn, or for a server that can give a copy");
+            bar.set_message("queued or waiting for a donor");
         }
         _ => bar.set_message(format!("at entry {}", copy.lsn)),
     }
     bar.tick();
 }
 
-/// `quorate backup`.
+/// Runs `quorate backup`.
 pub(crate) fn backup(args: &Backup) -> Result<(), Failure> {
     let (database, in_name) = named(&args.database)?;
     let client = Client::find(&args.target)?;
@@ -205,7 +202,7 @@ pub(crate) fn backup(args: &Backup) -> Result<(), Failure> {
             view.shards.into_keys().collect()
         }
     };
-    // All names first: nothing is written if one of them is taken.
+    // Check all names first, so that nothing is written if one already exists.
     let files: Vec<PathBuf> = match shards.as_slice() {
         [_] => vec![args.file.clone()],
         several => several.iter().map(|shard| beside(&args.file, shard)).collect(),
@@ -218,15 +215,15 @@ pub(crate) fn backup(args: &Backup) -> Result<(), Failure> {
         let fetched = fetched.map_err(|failure| failure.of(&format!("{database}/{shard}")))?;
         let Download { lsn, bytes, may_lack_writes, .. } = fetched;
         let file = file.display();
-        // Whoever does not take what is said wants the other files all the same.
+        // Ignore a closed standard output: the remaining shards must still be backed up.
         let _ =
             writeln!(io::stdout(), "{database}/{shard} as of entry {lsn}: {bytes} bytes in {file}");
         if may_lack_writes && let Some(stuck) = stuck_shard(&client, database, shard) {
             eprintln!("warning: {file} lacks the writes committed after entry {lsn}. {stuck}");
         } else if may_lack_writes {
             eprintln!(
-                "warning: {file} may lack the newest writes: the servers that can tell did not answer, so \
-                 this is what {} holds. Back up again once `quorate status` shows a quorum",
+                "warning: {file} may lack the newest writes: the node at {} could not confirm \
+                 that its copy is up to date. Back up again once `quorate status` shows a quorum",
                 client.at
             );
         }
@@ -239,14 +236,15 @@ pub(crate) fn stuck_shard(client: &Client, database: &str, shard: &str) -> Optio
     StuckShard::find(&client.get::<StatusView>("/status").ok()?.stuck, database, shard)
 }
 
-/// `demo.sqlite` of the shard `usa` is `demo-usa.sqlite`.
+/// Inserts the shard name: `demo.sqlite` and shard `usa` give `demo-usa.sqlite`.
 fn beside(file: &Path, shard: &str) -> PathBuf {
     let stem = file.file_stem().unwrap_or_default().to_string_lossy();
     let end = file.extension().map(|end| format!(".{}", end.to_string_lossy()));
     file.with_file_name(format!("{stem}-{shard}{}", end.unwrap_or_default()))
 }
 
-/// Fetches one shard; the file gets its name when it is whole and durable.
+/// Downloads one shard to a temporary file, which is renamed to `file` once it is complete and
+/// fsynced.
 fn fetch(
     client: &Client,
     database: &str,
@@ -255,9 +253,8 @@ fn fetch(
 ) -> Result<Download<()>, Failure> {
     let given = client.download(&format!("/db/{database}/backup?shard={shard}"))?;
     let Download { lsn, bytes: total, may_lack_writes, body } = given;
-    let unwritten = |error: io::Error| {
-        Failure::Refused(format!("{} cannot be written: {error}", file.display()))
-    };
+    let unwritten =
+        |error: io::Error| Failure::Refused(format!("cannot write {}: {error}", file.display()));
     let bar = if io::stderr().is_terminal() {
         ProgressBar::new(total).with_style(style(FORM))
     } else {
@@ -280,7 +277,8 @@ fn fetch(
     if ended.is_some() || bytes != total {
         let why = ended.map(|error| format!(": {error}")).unwrap_or_default();
         return Err(Failure::Refused(format!(
-            "the copy that {} gives ends after {bytes} of {total} bytes{why}; nothing is kept",
+            "the backup from {} was truncated after {bytes} of {total} bytes{why}; the partial \
+             file was deleted",
             client.at
         )));
     }
@@ -292,8 +290,8 @@ fn fetch(
     }
 }
 
-/// A file beside `file` that nobody else has, gone when it is dropped: what is not whole is worth nothing. What a
-/// backup that was killed has left there goes first.
+/// Creates a unique temporary file next to `file`, which is deleted on drop. First removes partial
+/// files left by killed backups.
 fn unfinished(file: &Path) -> io::Result<NamedTempFile> {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -304,7 +302,7 @@ fn unfinished(file: &Path) -> io::Result<NamedTempFile> {
             random.is_some_and(|random| random.len() == RANDOM)
         });
         if is_left && is_abandoned(&entry.path()).unwrap_or(false) {
-            // If it stays it only takes room.
+            // A leftover file only wastes disk space.
             let _ = fs::remove_file(entry.path());
         }
     }
@@ -312,15 +310,15 @@ fn unfinished(file: &Path) -> io::Result<NamedTempFile> {
         .prefix(&prefix)
         .rand_bytes(RANDOM)
         .suffix(UNFINISHED)
-        // As of any new file: the system takes away what it is told to.
+        // The usual mode for a new file; the umask still applies.
         .permissions(fs::Permissions::from_mode(0o666))
         .tempfile_in(dir)?;
-    // Where files cannot be locked it is known by its age alone.
+    // Without file locks, only the file's age shows that it is in use.
     let _ = begun.as_file().try_lock();
     Ok(begun)
 }
 
-/// Whether nobody writes an unfinished file any more.
+/// Whether a partial file is old and not locked by a running backup.
 fn is_abandoned(path: &Path) -> io::Result<bool> {
     let file = fs::File::open(path)?;
     let age = file.metadata()?.modified()?.elapsed().unwrap_or_default();
@@ -328,7 +326,7 @@ fn is_abandoned(path: &Path) -> io::Result<bool> {
 }
 
 fn is_there(file: &Path) -> Failure {
-    Failure::Usage(format!("{} is there already: name another file", file.display()))
+    Failure::Usage(format!("{} already exists: choose another file name", file.display()))
 }
 
 #[cfg(test)]
@@ -336,13 +334,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn several_shards_go_to_files_beside_each_other() {
+    fn shard_name_is_inserted_into_file_name() {
         assert_eq!(beside(Path::new("a/demo.sqlite"), "usa"), Path::new("a/demo-usa.sqlite"));
         assert_eq!(beside(Path::new("demo"), "usa"), Path::new("demo-usa"));
     }
 
     #[test]
-    fn what_killed_backups_have_left_goes_with_the_next_one() {
+    fn next_backup_removes_abandoned_partial_files() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("demo.sqlite");
         let under_way = unfinished(&file).unwrap();

@@ -6,53 +6,54 @@ use quorate_core::node::CopyOrder;
 use quorate_core::{Generation, LogId, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// One copy of a shard.
+/// Status of one copy of a shard.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct CopyNews {
-    /// The database.
+    /// Database name.
     pub(crate) database: String,
-    /// The shard.
+    /// Shard name.
     pub(crate) shard: String,
-    /// The name of the server.
+    /// Server name.
     pub(crate) server: String,
-    /// What the configuration says of it.
+    /// The copy's status in the cluster configuration.
     pub(crate) status: String,
-    /// The last entry of the shard's log that is in it.
+    /// Index of the last applied log entry.
     pub(crate) lsn: u64,
     /// `whole`, `opening`, `lacking` or `receiving`.
     pub(crate) state: String,
-    /// Why it cannot go on from the log, if so.
+    /// The reason the copy cannot catch up from the log, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) lacks: Option<String>,
-    /// How far the whole copy is that is fetched, if one is.
+    /// Progress of a running full sync.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) progress: Option<Progress>,
-    /// Of a copy of the node that answers: which one is live; a whole copy that was fetched is another.
+    /// The live generation, which a full sync changes. Only set for the responding node's copies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) generation: Option<Generation>,
-    /// Of such a copy: the last order for another one in its place, unless that was carried out.
+    /// The last operator request for a full sync, unless it has completed. Only set for the
+    /// responding node's copies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) order: Option<CopyOrder>,
 }
 
-/// How far a transfer is.
+/// Progress of a snapshot transfer.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct Progress {
-    /// The name of the server that it comes from.
+    /// Name of the sending server.
     pub(crate) donor: String,
-    /// Bytes that are there.
+    /// Bytes received.
     pub(crate) done: u64,
-    /// Bytes in all; 0 while the donor makes it ready.
+    /// Total bytes; 0 while the donor prepares the snapshot.
     pub(crate) total: u64,
-    /// Bytes a second of late.
+    /// Recent transfer rate in bytes per second.
     pub(crate) rate: u64,
-    /// Seconds that are left at this rate; nothing while that cannot be told.
+    /// Estimated seconds remaining, if known.
     pub(crate) seconds_left: Option<u64>,
-    /// Bytes that were there from an earlier attempt.
+    /// Bytes reused from an earlier attempt.
     pub(crate) kept: u64,
 }
 
-/// What is known of copies, by names.
+/// Converts copy reports to views, sorted by database, shard and server.
 pub(crate) fn news(
     configuration: &Configuration,
     copies: &[(LogId, NodeId, CopyReport)],

@@ -1,4 +1,4 @@
-//! The commands of databases: making them, and SQL.
+//! The `db` and `sql` commands, and output helpers shared with other commands.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -17,7 +17,7 @@ use crate::terminal::{self, confirm, printable};
 
 const FOREIGN_KEYS_OFF: &str = "PRAGMA foreign_keys = OFF";
 
-/// `quorate db …`.
+/// Runs `quorate db`.
 pub(crate) fn db(args: &Db) -> Result<(), Failure> {
     match args {
         Db::Create { name, db_config, foreign_keys, target } => {
@@ -32,19 +32,17 @@ pub(crate) fn db(args: &Db) -> Result<(), Failure> {
                     );
                 })?;
             }
-            println!("the database {name} is made; the configuration has version {version}");
+            println!("created database {name} (configuration version {version})");
             Ok(())
         }
         Db::Drop { name, yes, target } => {
             if !yes && terminal::is_there() {
-                let question = format!(
-                    "{name} is dropped on all servers, and nobody can use it any more: do it?"
-                );
-                confirm(&question, "give --yes to drop it")?;
+                let question = format!("drop database {name} on all servers?");
+                confirm(&question, "pass --yes to drop it")?;
             }
             let request = DatabaseRequest::Drop { name: name.clone() };
             let version = changed(Client::find(target)?.post("/admin/db", &request)?)?;
-            println!("the database {name} is dropped; the configuration has version {version}");
+            println!("dropped database {name} (configuration version {version})");
             Ok(())
         }
         Db::Config { name, file, drop, dry_run, yes, json, target } => {
@@ -76,7 +74,7 @@ fn disable_foreign_keys(client: &Client, database: &str) -> Result<(), Failure> 
     Ok(())
 }
 
-/// What is in a file.
+/// Reads a file named on the command line.
 ///
 /// # Errors
 /// [`Failure::Usage`] if it cannot be read.
@@ -86,12 +84,12 @@ pub(crate) fn text_of(file: &Path) -> Result<String, Failure> {
 
 pub(crate) fn list(databases: &[DatabaseView]) -> String {
     if databases.is_empty() {
-        return "there are no databases; make one with `quorate db create NAME`\n".to_owned();
+        return "no databases; create one with `quorate db create NAME`\n".to_owned();
     }
     let mut table = table(&["DATABASE", "SHARD", "OWNER", "COPIES"]);
     for database in databases {
         if let Some(server) = &database.awaited_from {
-            let row = format!("to be brought by {server}, whose own cluster has it");
+            let row = format!("waiting for {server} to import it from its previous cluster");
             table.add_row([database.name.as_str(), "-", "-", &row]);
         }
         for (name, shard) in &database.shards {
@@ -101,9 +99,9 @@ pub(crate) fn list(databases: &[DatabaseView]) -> String {
                 (Some(owner), _, Some(_)) => format!("{owner} (static)"),
                 (Some(owner), _, None) => owner.clone(),
                 (None, Some(caretaker), Some(owner)) => {
-                    format!("{owner} (static, not there: no inserts; {caretaker} takes care)")
+                    format!("{owner} (static, down: no inserts; acting owner {caretaker})")
                 }
-                (None, ..) => "nobody".to_owned(),
+                (None, ..) => "none".to_owned(),
             };
             let awaited = shard.awaited.iter().map(|server| format!("{server} awaited"));
             let copies: Vec<String> = copies.into_iter().chain(awaited).collect();
@@ -113,7 +111,7 @@ pub(crate) fn list(databases: &[DatabaseView]) -> String {
     format!("{table}\n")
 }
 
-/// `quorate sql`.
+/// Runs `quorate sql`.
 pub(crate) fn sql(args: &Sql) -> Result<(), Failure> {
     let (database, shard) = named(&args.database)?;
     let mut body = SqlBody { timeout_ms: Some(args.timeout * 1000), ..SqlBody::default() };
@@ -128,7 +126,8 @@ pub(crate) fn sql(args: &Sql) -> Result<(), Failure> {
             body.statements = several.iter().map(statement).collect();
         }
         (_, false) => {
-            let problem = "--arg goes with one statement; write the values into several";
+            let problem =
+                "--arg requires a single statement; with several, write the values in the SQL";
             return Err(Failure::Usage(problem.to_owned()));
         }
     }
@@ -144,10 +143,10 @@ pub(crate) fn sql(args: &Sql) -> Result<(), Failure> {
     print(&text)
 }
 
-/// `DB` or `DB/SHARD`.
+/// Parses `DB` or `DB/SHARD`.
 ///
 /// # Errors
-/// [`Failure::Usage`] if it is neither.
+/// [`Failure::Usage`] if a name is empty or has invalid characters.
 pub(crate) fn named(given: &str) -> Result<(&str, Option<&str>), Failure> {
     let (database, shard) = match given.split_once('/') {
         Some((database, shard)) => (database, Some(shard)),
@@ -161,18 +160,19 @@ pub(crate) fn named(given: &str) -> Result<(&str, Option<&str>), Failure> {
         return Ok((database, shard));
     }
     Err(Failure::Usage(format!(
-        "'{given}' names no database: give DB or DB/SHARD, of letters, digits, '-' and '_'"
+        "invalid database name '{given}': expected DB or DB/SHARD, using letters, digits, '-' and \
+         '_'"
     )))
 }
 
-/// `null` is NULL. A number is only what a number is written as, or a column of text would hold another one
-/// than was given: `01067`, `+49`, `1.50` and `1e3` are text. So is all else.
+/// Converts an `--arg` value to `null`, a number or text. Only canonical numbers are converted, so
+/// that a TEXT column stores exactly the input: `01067`, `+49`, `1.50` and `1e3` remain text.
 fn parameter(text: &str) -> Value {
     if text == "null" {
         return Value::Null;
     }
     let integer = text.parse::<i64>().ok().filter(|number| number.to_string() == text);
-    // With its point, and never with an exponent: SQLite writes those in another way.
+    // Require a decimal point and no exponent, because SQLite formats exponents differently.
     let is_plain = text.chars().all(|c| matches!(c, '0'..='9' | '.' | '-'));
     let real = text.parse::<f64>().ok().filter(|real| is_plain && format!("{real:?}") == text);
     integer.map(Value::from).or(real.map(Value::from)).unwrap_or_else(|| Value::from(text))
@@ -221,9 +221,10 @@ pub(crate) fn pretty(value: &impl serde::Serialize) -> Result<String, Failure> {
 pub(crate) fn print(text: &str) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        // The reader of a pipe has seen enough.
+        // The reader closed the pipe, as `head` does.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => std::process::exit(0),
-        other => other.map_err(|error| Failure::Refused(format!("standard output: {error}"))),
+        other => other
+            .map_err(|error| Failure::Refused(format!("cannot write to standard output: {error}"))),
     }
 }
 
@@ -236,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_given_as_an_argument_is_never_changed_by_being_taken_for_a_number() {
+    fn arguments_round_trip_through_text_column() {
         for (text, number) in [
             ("7", true),
             ("-9223372036854775808", true),
@@ -274,7 +275,7 @@ mod tests {
             conn.execute_batch("CREATE TABLE t (a TEXT)").unwrap();
             conn.execute("INSERT INTO t VALUES (?)", [stored]).unwrap();
             let held: String = conn.query_row("SELECT a FROM t", [], |row| row.get(0)).unwrap();
-            assert_eq!(held, text, "as a column of text holds it");
+            assert_eq!(held, text, "value stored in a TEXT column");
         }
         assert_eq!(parameter("null"), json!(null));
     }

@@ -1,4 +1,4 @@
-//! How a command ends: one error type for all of them, and the exit codes that scripts rely on.
+//! The error type shared by all commands, and the exit codes that scripts rely on.
 
 use std::io::{self, Write as _};
 use std::process::ExitCode;
@@ -7,49 +7,49 @@ use thiserror::Error;
 
 use crate::terminal::printable;
 
-/// Why a command did not do what was asked. Each kind has its own exit code.
+/// A command failure. The variant determines the exit code.
 #[derive(Debug, Error)]
 pub(crate) enum Failure {
-    /// The command was refused, or could not be carried out.
+    /// The command was rejected or failed.
     #[error("{0}")]
     Refused(String),
-    /// Flags, environment variables or configuration files are wrong. Nothing was started.
+    /// Invalid flags, environment variables or configuration files. Nothing was started.
     #[error("{0}")]
     Usage(String),
-    /// There is no running node where the command looked for one.
+    /// No running node was found.
     #[error("{0}")]
     NoNode(String),
-    /// Nobody can decide at the moment. Nothing was changed.
+    /// No quorum is available. Nothing was changed.
     #[error("{0}")]
     NoQuorum(String),
-    /// The command was sent and its outcome is not known.
+    /// The request was sent, but its outcome is unknown.
     #[error("{0}")]
     OutcomeUnknown(String),
-    /// It is done, though not as was asked for: not to be done again.
+    /// The write was applied, but not as requested (on too few copies). It must not be retried.
     #[error("{0}")]
     Done(String),
-    /// The data directory is a restored or cloned one.
+    /// The data directory was restored from an older state or cloned.
     #[error("{0}")]
     StaleDisk(String),
-    /// The data directory cannot be used: locked, full, unreadable.
+    /// The data directory is locked, full or unreadable.
     #[error("{0}")]
     Storage(String),
-    /// The node stopped on request, but without a quorum to take leave of.
+    /// The node stopped on request, but no quorum recorded its departure.
     #[error("{0}")]
     LeftUnheard(String),
-    /// An operator took the server out of the cluster while it ran.
+    /// An operator removed the running server from the cluster.
     #[error("{0}")]
     Removed(String),
-    /// Only the shard's static owner inserts, and it is away. Nothing was changed.
+    /// Inserts require the shard's static owner, which is down. Nothing was changed.
     #[error("{0}")]
     OwnerAway(String),
-    /// Copies differ, or one did not answer. Nothing was repaired.
+    /// Copies differ, or one did not respond. Nothing was repaired.
     #[error("{0}")]
     Different(String),
-    /// The node does not know who asks, or does not let them do this.
+    /// Authentication failed or permission was denied.
     #[error("{0}")]
     NotAllowed(String),
-    /// A second signal cut a graceful stop short.
+    /// A second signal interrupted a graceful shutdown.
     #[error("{0}")]
     Killed(String),
 }
@@ -57,20 +57,20 @@ pub(crate) enum Failure {
 /// The table of exit codes, for `quorate --help`.
 pub(crate) const CODES: &str = "\
 Exit codes:
-  0    done
-  1    refused or failed; the message says why
-  2    wrong flags, environment variables or configuration files
-  3    no running node found there
-  4    no quorum: nothing was changed
-  5    outcome unknown, or done on too few copies, as the message says: look before trying again
-  6    StaleDisk: the data directory is an old or a second copy (start --new-identity)
-  7    the data directory cannot be used: locked, full, not writable, damaged
-  8    the node stopped, but nobody was there to take leave of
-  9    the node stopped: an operator removed it from its cluster
-  10   only the shard's static owner inserts, and it is away: nothing was changed
-  11   copies differ, or one of them did not answer: nothing was repaired
-  12   not allowed: no token or password, a wrong one, or a role that is too low
-  130  a second signal cut a graceful stop short";
+  0    success
+  1    rejected or failed; see the message
+  2    invalid flags, environment variables or configuration files
+  3    no running node found
+  4    no quorum; nothing was changed
+  5    outcome unknown, or applied on too few copies; check before retrying
+  6    StaleDisk: the data directory is outdated or cloned (see start --new-identity)
+  7    the data directory is unusable: locked, full, not writable or corrupt
+  8    the node stopped, but no quorum recorded its departure
+  9    the node stopped because an operator removed it from the cluster
+  10   inserts require the shard's static owner, which is down; nothing was changed
+  11   copies differ, or one did not respond; nothing was repaired
+  12   permission denied: missing or invalid credentials, or an insufficient role
+  130  a second signal interrupted a graceful shutdown";
 
 impl Failure {
     /// The exit code; see [`CODES`].
@@ -92,7 +92,7 @@ impl Failure {
         }
     }
 
-    /// The same, with what it is about before the message.
+    /// Prefixes the message with `what`.
     pub(crate) fn of(mut self, what: &str) -> Self {
         let (Self::Refused(said)
         | Self::Usage(said)
@@ -112,12 +112,12 @@ impl Failure {
         self
     }
 
-    /// Prints the message on standard error. Where nobody takes it, the exit code still tells.
+    /// Prints the message to standard error, ignoring write errors.
     pub(crate) fn say(&self) {
         let _ = writeln!(io::stderr(), "quorate: {}", printable(&self.to_string()));
     }
 
-    /// Prints the message on standard error and turns into the exit code.
+    /// Prints the message and returns the exit code.
     pub(crate) fn report(&self) -> ExitCode {
         self.say();
         ExitCode::from(self.code())

@@ -1,7 +1,7 @@
-//! What all servers together tell of owners, copies, latencies and messages: gathered by one node, told
-//! as JSON, and shown by `quorate status`.
+//! Cluster-wide statistics: shard owners, copies, replication latency and traffic. One node
+//! collects them from all servers and serves them as JSON for `quorate status`.
 //!
-//! Whatever a server that did not answer would have told is left open, never told as nothing.
+//! Values from a server that did not respond are reported as unknown, never as zero.
 
 use std::collections::BTreeMap;
 
@@ -15,155 +15,154 @@ use serde::{Deserialize, Serialize};
 
 use crate::copy_status::{CopyNews, Progress, copy_status, news};
 
-/// What was gathered, as far as it was asked for.
+/// The requested sections of the cluster statistics.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Gathered {
-    /// The shards, by database and name.
+    /// The shards, sorted by database and name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) shards: Option<Vec<ShardRow>>,
-    /// How long followers take to acknowledge, of each pair of servers of which the first owns a shard
-    /// that the second has.
+    /// Replication latency for each pair of owner and follower.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) latency: Option<Vec<PairLatency>>,
-    /// What went over the links, of each pair of servers.
+    /// Traffic for each ordered pair of servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) messages: Option<Vec<PairMessages>>,
-    /// The servers that did not answer.
+    /// Servers that did not respond.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) unanswered: Vec<Unanswered>,
 }
 
-/// A server that did not answer.
+/// A server that did not respond.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct Unanswered {
-    /// Its name.
+    /// Server name.
     pub(crate) server: String,
-    /// Why.
+    /// The reason.
     pub(crate) why: String,
 }
 
-/// One shard.
+/// Status of one shard.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct ShardRow {
-    /// The database.
+    /// Database name.
     pub(crate) database: String,
-    /// The shard.
+    /// Shard name.
     pub(crate) shard: String,
-    /// Who owns it, by its own word; `None`: nobody that answered.
+    /// The server that reports owning the shard. `None` if no responding server does.
     pub(crate) owner: Option<String>,
-    /// The term of the shard's log in which it does.
+    /// The owner's Raft term.
     pub(crate) term: Option<u64>,
-    /// Whether it can be written now.
+    /// Whether the shard currently accepts writes.
     pub(crate) writes: Writes,
-    /// Why not, or not all, if so.
+    /// The reason, if writes are restricted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) why: Option<String>,
-    /// Who must hold a write.
+    /// Copies that must store a write.
     pub(crate) write_quorum: QuorumShown,
-    /// Who must agree on a read.
+    /// Copies that must agree on a read.
     pub(crate) read_quorum: QuorumShown,
-    /// The copies, by server.
+    /// The copies, sorted by server name.
     pub(crate) copies: Vec<CopyCell>,
-    /// Servers that have a place in it, and are not in the cluster.
+    /// Servers that the shard is placed on but that are not cluster members.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) awaited: Vec<String>,
 }
 
-/// Whether a shard can be written.
+/// Whether a shard accepts writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Writes {
-    /// It can.
+    /// All writes are accepted.
     Yes,
-    /// All but what adds rows: its static owner is away.
+    /// Inserts are rejected because the static owner is down.
     NoInserts,
-    /// It cannot.
+    /// No writes are accepted.
     No,
-    /// Who should know did not answer.
+    /// A server that may be the owner did not respond.
     Unknown,
 }
 
-/// A quorum of a shard.
+/// A shard's read or write quorum.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct QuorumShown {
-    /// `majority`, `all` or a number, as it is configured.
+    /// The configured rule: `majority`, `all` or a number.
     pub(crate) rule: String,
-    /// How many copies that is.
+    /// Number of copies that the rule requires.
     pub(crate) copies: usize,
-    /// Of how many masters.
+    /// Number of masters of the shard.
     pub(crate) of: usize,
 }
 
-/// What to do about a shard of which the document knows no copy with content.
-pub(crate) const NO_COPY: &str = "nobody owns it, for none of its copies can be used now. If that stays so, start a server that has a whole one; \
-     if there is none any more, take the shard out of the database with `quorate db config`, put it in again, and \
+/// Explanation for a shard that has no usable copy according to the cluster configuration.
+pub(crate) const NO_COPY: &str = "no owner, because no copy is currently usable. If this persists, start a server that has a \
+     complete copy. If none is left, drop and re-add the shard with `quorate db config`, then \
      `quorate restore` a backup";
 
 /// One copy of a shard.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct CopyCell {
-    /// The name of the server that has it.
+    /// Name of the server that holds the copy.
     pub(crate) server: String,
-    /// `X`: it owns the shard; `o`: online; or another mark of [`MARKS`], or how far it is received.
+    /// A symbol from [`MARKS`], or the percentage received of a full sync.
     pub(crate) mark: String,
-    /// What the configuration says of it.
+    /// The copy's status in the cluster configuration.
     pub(crate) status: String,
-    /// How far the whole copy is that is fetched, if one is.
+    /// Progress of a running full sync.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) progress: Option<Progress>,
 }
 
-/// The marks of copies, and what they mean.
+/// Legend of the copy symbols.
 pub(crate) const MARKS: [(&str, &str); 7] = [
     ("X", "owner"),
     ("o", "copy"),
     ("s", "catching up"),
-    ("b", "in backup"),
+    ("b", "backing up"),
     ("-", "not available"),
-    ("off", "put out of use"),
-    ("?", "its server does not answer"),
+    ("off", "set offline"),
+    ("?", "server not responding"),
 ];
 
-/// How a server follows what another sends it.
+/// Replication latency from an owner to one follower.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct PairLatency {
     /// The owner.
     pub(crate) from: String,
-    /// Who acknowledges.
+    /// The follower.
     pub(crate) to: String,
-    /// What the owner has measured; `None`: it did not answer.
+    /// The owner's measurements. `None` if it did not respond.
     pub(crate) measured: Option<LatencyShown>,
 }
 
-/// How long a server takes to acknowledge what an owner sends it, over the last minute.
+/// A follower's acknowledgement latency over the last minute.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct LatencyShown {
-    /// Messages with entries that were acknowledged.
+    /// Number of acknowledged messages that carried entries.
     pub(crate) acknowledged: u64,
-    /// From when one was sent until it was known to be durable there, on average, in microseconds.
+    /// Average time from sending a message until it is known to be durable, in microseconds.
     pub(crate) average_us: Option<u64>,
-    /// At worst.
+    /// Maximum of that time, in microseconds.
     pub(crate) worst_us: Option<u64>,
-    /// For how long the oldest that is under way waits, in microseconds.
+    /// Age of the oldest unacknowledged message, in microseconds.
     pub(crate) waiting_us: u64,
-    /// Entries that are not acknowledged.
+    /// Number of unacknowledged entries.
     pub(crate) behind: u64,
 }
 
-/// What went from one server to another, since each of the two started.
+/// Traffic from one server to another. Each side counts from its own start.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct PairMessages {
-    /// Who sends.
+    /// The sender.
     pub(crate) from: String,
-    /// Who receives.
+    /// The receiver.
     pub(crate) to: String,
-    /// What the first has counted; `None`: it did not answer.
+    /// The sender's counters. `None` if it did not respond.
     pub(crate) sent: Option<SentShown>,
-    /// What the second has received of it; `None`: it did not answer.
+    /// The receiver's counters. `None` if it did not respond.
     pub(crate) received: Option<Tallies>,
 }
 
-/// What a server has counted on its way to another.
+/// A server's outbound counters for one peer.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct SentShown {
     /// Written to the socket.
@@ -171,18 +170,18 @@ pub(crate) struct SentShown {
     pub(crate) written: Tallies,
     /// Waiting to be written.
     pub(crate) queued: Tally,
-    /// Not written, for the link ended.
+    /// Discarded because the link closed.
     pub(crate) dropped: Tally,
-    /// How many links there were between the two.
+    /// Number of links established between the two servers.
     pub(crate) links: u64,
 }
 
-/// Messages by kind.
+/// Message and byte counts.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Tallies {
-    /// All together.
+    /// Sum over all kinds.
     pub(crate) total: Tally,
-    /// By what they are for; those kinds of which there were any.
+    /// Counts by message kind, omitting kinds with no messages.
     pub(crate) kinds: BTreeMap<String, Tally>,
 }
 
@@ -210,24 +209,24 @@ impl From<Latency> for LatencyShown {
     }
 }
 
-/// What is to be shown.
+/// The sections to include.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Parts {
-    /// Shards: of this database, or of all.
+    /// The shard section: `Some(None)` for all databases, `Some(Some(name))` for one.
     pub(crate) shards: Option<Option<String>>,
-    /// Latencies.
+    /// The latency section.
     pub(crate) latency: bool,
-    /// Messages.
+    /// The traffic section.
     pub(crate) messages: bool,
 }
 
-/// What the servers told, and what the node that asked them knows.
+/// Builds [`Gathered`] from the servers' responses and the local node's state.
 pub(crate) struct Told<'a> {
     configuration: &'a Configuration,
     status: &'a Status,
     servers: BTreeMap<NodeId, Result<Measures, NoMeasures>>,
-    /// Who owns a shard by its own word, in which term, and what it would refuse a write with. Of
-    /// several, who does in the latest term.
+    /// For each shard: the term, the server that reports owning it, and the error that it would
+    /// return for a write. The highest term wins.
     owners: BTreeMap<LogId, (Term, NodeId, Option<ShardError>)>,
 }
 
@@ -250,7 +249,7 @@ impl<'a> Told<'a> {
         Self { configuration, status, servers, owners }
     }
 
-    /// As far as `parts` ask for it.
+    /// Builds the sections selected by `parts`.
     pub(crate) fn shown(&self, parts: &Parts) -> Gathered {
         Gathered {
             shards: parts.shards.as_ref().map(|of| self.shards(of.as_deref())),
@@ -268,7 +267,7 @@ impl<'a> Told<'a> {
         self.servers.get(&node)?.as_ref().ok()
     }
 
-    /// The servers, by name.
+    /// All servers, sorted by name.
     fn nodes(&self) -> Vec<NodeId> {
         let servers = &self.configuration.servers;
         let mut nodes: Vec<(&str, NodeId)> =
@@ -281,7 +280,7 @@ impl<'a> Told<'a> {
         let silent = self.nodes().into_iter().filter_map(|node| match self.servers.get(&node) {
             Some(Ok(_)) => None,
             Some(Err(why)) => Some((node, why.to_string())),
-            None => Some((node, "not asked: it has just joined".to_owned())),
+            None => Some((node, "not queried: it has just joined".to_owned())),
         });
         silent.map(|(node, why)| Unanswered { server: self.name(node), why }).collect()
     }
@@ -363,7 +362,8 @@ impl<'a> Told<'a> {
         server.is_some_and(|server| server.status == ServerStatus::Away)
     }
 
-    /// Whether a shard can be written, and if not why: by its owner's word, or else by who is there.
+    /// Returns whether a shard accepts writes and, if not, why. Uses the owner's report if there is
+    /// one.
     fn writes(&self, shard: ShardRef<'_>) -> (Writes, Option<String>) {
         match self.owners.get(&shard.shard.log) {
             Some((_, _, None)) => (Writes::Yes, None),
@@ -374,8 +374,7 @@ impl<'a> Told<'a> {
                 let missing: Vec<String> = missing.iter().map(|node| self.name(*node)).collect();
                 let missing = missing.join(", ");
                 let why = format!(
-                    "{needed} of its {voters} copies that count are needed, and these are missing: \
-                     {missing}"
+                    "{needed} of its {voters} voting copies are required; missing: {missing}"
                 );
                 (Writes::No, Some(why))
             }
@@ -384,29 +383,29 @@ impl<'a> Told<'a> {
         }
     }
 
-    /// Nobody that answered owns the shard.
+    /// Write availability of a shard that no responding server owns.
     fn ownerless(&self, shard: ShardRef<'_>) -> (Writes, Option<String>) {
         let masters: Vec<NodeId> = shard.masters().map(|(node, _)| node).collect();
         let silent = |node: &NodeId| self.measures(*node).is_none();
         let missing: Vec<String> =
             masters.iter().filter(|node| silent(node)).map(|node| self.name(*node)).collect();
         let names = missing.join(", ");
-        // Asked over a link that stands, they may still own it.
+        // A connected master that timed out may still be the owner.
         let may_own = |node: &NodeId| self.servers.get(node) == Some(&Err(NoMeasures::TooLate));
         if masters.iter().any(may_own) {
-            let why = format!("whoever may own it does not answer: {names}");
+            let why = format!("owner unknown; no response from: {names}");
             return (Writes::Unknown, Some(why));
         }
         if missing.len() * 2 >= masters.len() && !missing.is_empty() {
             let (count, all) = (missing.len(), masters.len());
             let why =
-                format!("nobody owns it, for {count} of its {all} masters are missing: {names}");
+                format!("no owner, because {count} of its {all} masters are missing: {names}");
             return (Writes::No, Some(why));
         }
         if shard.holders().next().is_none() {
             return (Writes::No, Some(NO_COPY.to_owned()));
         }
-        (Writes::No, Some("nobody owns it at the moment; an owner is being elected".to_owned()))
+        (Writes::No, Some("no owner at the moment; an election is in progress".to_owned()))
     }
 
     fn latency(&self) -> Vec<PairLatency> {
@@ -435,7 +434,7 @@ impl<'a> Told<'a> {
         let counted = |of: NodeId, other: NodeId| {
             let traffic = &self.measures(of)?.traffic;
             let found = traffic.iter().find(|(node, _)| *node == other);
-            // Of whom nothing was counted there never was a link to.
+            // No counters means that there has never been a link to that server.
             Some(found.map_or_else(Traffic::default, |(_, traffic)| traffic.clone()))
         };
         let pairs = nodes.iter().flat_map(|from| nodes.iter().map(move |to| (*from, *to)));

@@ -1,4 +1,4 @@
-//! Taking the ports that others than nodes connect to.
+//! Binds the HTTP and client ports, and accepts connections within limits.
 
 use std::collections::HashMap;
 use std::io;
@@ -13,39 +13,39 @@ use tokio::sync::{Semaphore, watch};
 use crate::cli::Listen;
 use crate::exit::Failure;
 
-/// How long nothing is accepted when that has failed.
+/// Delay after a failed `accept`.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// How many ports from the usual one on are tried when none is given.
+/// Number of consecutive ports tried when none is specified.
 const PORTS: u16 = 100;
 
-/// What listens.
+/// Describes one of the node's listeners.
 pub(crate) struct What {
-    /// For messages.
+    /// Name for messages.
     name: &'static str,
-    /// The flag that chooses.
+    /// The flag that sets its address.
     flag: &'static str,
-    /// The usual port.
+    /// The default port.
     port: u16,
 }
 
-/// HTTP.
+/// The HTTP listener.
 pub(crate) const HTTP: What = What { name: "HTTP", flag: "--http", port: 2480 };
-/// Clients with Quorate's own protocol.
+/// The native-protocol listener.
 pub(crate) const CLIENTS: What =
-    What { name: "the port for clients", flag: "--client", port: quorate_io::client::wire::PORT };
+    What { name: "the client listener", flag: "--client", port: quorate_io::client::wire::PORT };
 
-/// A port that is held, and not served yet.
+/// A bound socket that is not accepting connections yet.
 pub(crate) struct Listening {
     listener: TcpListener,
-    /// Where.
+    /// The bound address.
     pub(crate) address: SocketAddr,
 }
 
-/// Takes the port: exactly the one that was asked for, or by default, on the loopback address, the one
-/// of the last start if it is free, else the first free one from the usual one on.
+/// Binds the address in `listen`. By default, binds on loopback: the previous port `last` if it is
+/// free, otherwise the first free port from the default upwards.
 ///
 /// # Errors
-/// [`Failure::Usage`] naming the address that is in use.
+/// [`Failure::Usage`] naming the address that cannot be bound.
 pub(crate) async fn bind(
     what: &What,
     listen: Option<Listen>,
@@ -61,8 +61,8 @@ pub(crate) async fn bind(
     };
     held(exactly).await.map(Some).map_err(|error| {
         Failure::Usage(format!(
-            "{name} cannot listen on {exactly}: {error}. Give another address with {flag}, or leave \
-             {flag} out to take the first free port from {port}"
+            "{name} cannot listen on {exactly}: {error}. Choose another address with {flag}, or \
+             omit {flag} to use the first free port from {port}"
         ))
     })
 }
@@ -84,14 +84,18 @@ async fn first_free(what: &What, ip: IpAddr, last: Option<u16>) -> Result<Listen
     }
     let last = port + PORTS - 1;
     Err(Failure::Usage(format!(
-        "{name} found no free port on {ip} from {port} to {last}; give one with {flag}, or {flag} off"
+        "{name} found no free port on {ip} from {port} to {last}; specify one with {flag}, or use \
+         {flag} off"
     )))
 }
 
 impl Listening {
-    /// Serves each connection by a task of its own, no more than `places` at once, or fewer where few files may be
-    /// open (more wait in the system's queue), until `ended`; and then until all are served, for `grace` at most.
-    /// Another machine has three in four of the places at most: what it opens beyond that is closed.
+    /// Serves each connection on its own task until `ended` is set, then waits up to `grace` for
+    /// them to finish.
+    ///
+    /// At most `places` connections are served at once, or fewer if the open-file limit is low; the
+    /// rest wait in the listen backlog. One remote host may hold three quarters of the slots, and
+    /// its further connections are closed.
     pub(crate) async fn serve_each<F: Future<Output = ()> + Send + 'static>(
         self,
         places: u32,
@@ -124,21 +128,22 @@ impl Listening {
                     });
                 }
                 Err(error) => {
-                    // Out of file descriptors, or a client that is gone already: others may do better.
+                    // Out of file descriptors, or the client has already disconnected. Both are
+                    // transient.
                     let at = self.address;
-                    tracing::warn!(%at, %error, "a connection could not be accepted");
+                    tracing::warn!(%at, %error, "failed to accept a connection");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             }
         }
-        // Whoever comes now is refused by the system, and need not wait to hear that nobody serves it.
+        // Close the socket now, so that new clients are refused instead of waiting.
         drop(self.listener);
-        // Every connection gives its place back when it ends.
+        // All permits are available again once every connection has ended.
         let _ = tokio::time::timeout(grace, places.acquire_many(all)).await;
     }
 }
 
-/// How many connections each other machine has.
+/// Limits the number of connections per remote host. Loopback clients are exempt.
 #[derive(Default)]
 struct Guests {
     each_max: u32,
@@ -146,7 +151,7 @@ struct Guests {
 }
 
 impl Guests {
-    /// `None`: it has too many.
+    /// Returns `None` if the host is at its limit.
     fn enter(self: &Arc<Self>, from: IpAddr) -> Option<Guest> {
         let machine = Source::from(from);
         if !from.to_canonical().is_loopback() {
@@ -161,7 +166,7 @@ impl Guests {
     }
 }
 
-/// One connection of another machine, or of this one.
+/// Counts one connection against its host until dropped.
 struct Guest {
     machine: Source,
     guests: Arc<Guests>,
@@ -179,10 +184,10 @@ impl Drop for Guest {
     }
 }
 
-/// Takes exactly this port.
+/// Binds exactly `address`.
 ///
 /// # Errors
-/// The system's, as when another program has it.
+/// The OS error, for example if the port is in use.
 pub(crate) async fn held(address: SocketAddr) -> io::Result<Listening> {
     let listener = TcpListener::bind(address).await?;
     let address = listener.local_addr()?;
@@ -194,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_machine_never_has_all_the_places() {
+    fn connections_are_limited_per_remote_host() {
         let guests = Arc::new(Guests { each_max: 2, ..Guests::default() });
         let enter = |from: &str| guests.enter(from.parse().unwrap());
         let mut here = vec![enter("192.0.2.1").unwrap(), enter("::ffff:192.0.2.1").unwrap()];
@@ -204,7 +209,7 @@ mod tests {
         assert!(enter("192.0.2.1").is_some());
         let all = [enter("2001:db8::1"), enter("2001:db8::2")];
         assert!(all.iter().all(Option::is_some) && enter("2001:db8::3").is_none());
-        assert!(enter("2001:db8:0:1::1").is_some(), "another network");
+        assert!(enter("2001:db8:0:1::1").is_some(), "a different /64 prefix");
         let local: Vec<_> = (0..9).map(|_| enter("127.0.0.1")).collect();
         assert!(local.iter().all(Option::is_some));
         drop((here, all, local));

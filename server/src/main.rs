@@ -1,5 +1,5 @@
-//! The binary `quorate`: the command line, HTTP, logs. What it decides is in `quorate-core`, what
-//! it does in `quorate-io`.
+//! The `quorate` binary: command line, HTTP API and logging. The protocol logic is in
+//! `quorate-core`, and the I/O in `quorate-io`.
 #![forbid(unsafe_code)]
 
 mod cli;

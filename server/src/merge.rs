@@ -20,16 +20,16 @@ use crate::terminal::shell_quote;
 use crate::view::{ServerHealth, StatusView};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How many digits of a cluster id `quorate status` shows.
+/// Number of digits of a cluster ID that `quorate status` shows.
 const SHORT_ID: usize = 8;
 
-/// `quorate merge`.
+/// Arguments of `quorate merge`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
   quorate merge --into 1a2b3c4d --data /srv/quorate
 
-Run it once, on a master of the cluster that gives way. All servers of that cluster join the other.
+Run it once, on a master of the cluster to dissolve. All servers of that cluster join the other.
 A database whose name exists in both clusters is replaced by the other cluster's and archived under
 backup/databases on this server; the command to restore it is printed. All other databases are
 imported. Users and tokens are not imported.")]
@@ -130,21 +130,21 @@ fn full_id(given: &str, view: &StatusView) -> Result<String, Failure> {
             None => "reports no SPLIT with",
         };
         Failure::Refused(format!(
-            "{} {problem} cluster {given}; nothing was changed. Run `quorate status` on the cluster \
-             that should give way to see the command",
+            "{} {problem} cluster {given}; nothing was changed. Run `quorate status` on the \
+             cluster to dissolve to see the exact command",
             view.name
         ))
     })
 }
 
-/// What the merge is waiting for, or `None` if it is complete.
+/// Describes the step that the merge is waiting for, or returns `None` if it is complete.
 fn pending_step(before: &StatusView, now: &StatusView, into: &str) -> Option<String> {
     let has_joined = |name: &str| now.servers.iter().any(|server| server.name == name);
     if now.cluster.as_deref() != Some(into) || now.state != State::Member || !has_joined(&now.name)
     {
         return Some(format!("{} has not joined the other cluster", now.name));
     }
-    // Without a quorum, only the node that was asked moves.
+    // Without a quorum, only the node that received the request moves.
     let mut peers = before
         .servers
         .iter()

@@ -1,4 +1,4 @@
-//! `node.json`: how the commands on this machine find the node that runs on a data directory.
+//! `node.json`, through which local commands find the node running on a data directory.
 
 use std::fs;
 use std::io;
@@ -9,33 +9,32 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use quorate_io::store;
 use serde::{Deserialize, Serialize};
 
-/// What a running node writes into its data directory.
+/// The process ID and addresses that a running node publishes in its data directory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Presence {
-    /// Its process.
+    /// Process ID.
     pub(crate) pid: u32,
-    /// Where it listens for nodes.
+    /// Node-to-node listen address.
     pub(crate) address: SocketAddr,
-    /// Where it serves HTTP.
+    /// HTTP listen address.
     pub(crate) http: Option<SocketAddr>,
-    /// Where it serves clients.
+    /// Native-protocol listen address.
     #[serde(default)]
     pub(crate) client: Option<SocketAddr>,
-    /// Whether that is TLS.
+    /// Whether the HTTP and client ports use TLS.
     #[serde(default)]
     pub(crate) tls: bool,
 }
 
-/// Where the file of the node on `data` is.
+/// The path of `node.json` in `data`.
 pub(crate) fn path(data: &Path) -> PathBuf {
     data.join("node.json")
 }
 
-/// Writes a small file aside, under its name and `.new`, and puts it in the place of the one that is
-/// there.
+/// Atomically replaces `file` by writing `file.new` and renaming it.
 ///
 /// # Errors
-/// What the system says.
+/// Any I/O error.
 pub(crate) fn replace(file: &Path, content: &[u8]) -> io::Result<()> {
     let mut aside = file.as_os_str().to_owned();
     aside.push(".new");
@@ -43,8 +42,8 @@ pub(crate) fn replace(file: &Path, content: &[u8]) -> io::Result<()> {
     fs::rename(aside, file)
 }
 
-/// The file that this process writes. It takes away that one and no other: once it has let go of the
-/// directory, the next node may have written its own, perhaps under the same process id in a container.
+/// This process's `node.json`. It is removed at most once, because after the directory lock is
+/// released the file may belong to the next node, which in a container can even have the same PID.
 #[derive(Debug)]
 pub(crate) struct PresenceFile {
     data: PathBuf,
@@ -52,35 +51,36 @@ pub(crate) struct PresenceFile {
 }
 
 impl PresenceFile {
-    /// Nothing yet.
+    /// Creates the handle without writing the file.
     pub(crate) fn new(data: &Path) -> Self {
         Self { data: data.to_owned(), there: AtomicBool::new(false) }
     }
 
-    /// Writes the file; a reader sees the old one or the new one, never half of it.
+    /// Writes the file atomically.
     ///
     /// # Errors
-    /// What the system says.
+    /// Any I/O error.
     pub(crate) fn write(&self, presence: &Presence) -> io::Result<()> {
         replace(&path(&self.data), &serde_json::to_vec_pretty(presence)?)?;
         self.there.store(true, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Takes the file away, if it is still there; to be called before the directory is let go of.
+    /// Removes the file if this process wrote it. Must be called before the directory lock is
+    /// released.
     pub(crate) fn remove(&self) {
         if self.there.swap(false, Ordering::Relaxed) {
-            // If it stays, readers find out that the process is gone.
+            // Readers detect a stale file through the directory lock.
             let _ = fs::remove_file(path(&self.data));
         }
     }
 }
 
 impl Presence {
-    /// Reads the file; `None` if there is none.
+    /// Reads the file, or returns `None` if it does not exist.
     ///
     /// # Errors
-    /// What the system says, or that it is not such a file.
+    /// An I/O error or invalid JSON.
     pub(crate) fn read(data: &Path) -> io::Result<Option<Self>> {
         match fs::read(path(data)) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
@@ -89,8 +89,9 @@ impl Presence {
         }
     }
 
-    /// Whether its process still runs on `data`. That a process has its number says little: the node's would be
-    /// somebody else's by now, as would its port, and whoever listens there would be shown the admin token.
+    /// Whether this process still holds the lock on `data`. Checking that the PID exists is not
+    /// enough: the PID and the port may have been reused by a process that would then receive the
+    /// admin token.
     pub(crate) fn is_running(&self, data: &Path) -> bool {
         store::holder(data).is_ok_and(|holder| holder == Some(self.pid))
     }
@@ -103,17 +104,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_runs_where_its_directory_is_locked_whoever_has_its_number() {
+    fn liveness_follows_directory_lock_not_pid() {
         let data = tempfile::tempdir().unwrap();
         let address = "127.0.0.1:1".parse().unwrap();
         let pid = std::process::id();
         let presence = Presence { pid, address, http: None, client: None, tls: false };
-        assert!(!presence.is_running(data.path()), "there never was one");
+        assert!(!presence.is_running(data.path()), "the directory was never locked");
         let lock = DataDir::lock(data.path()).unwrap();
         assert!(presence.is_running(data.path()));
         let earlier = Presence { pid: pid + 1, ..presence.clone() };
-        assert!(!earlier.is_running(data.path()), "the next has not said yet where it is");
+        assert!(!earlier.is_running(data.path()), "the file is from a previous process");
         drop(lock);
-        assert!(!presence.is_running(data.path()), "it was killed, and its number is in use");
+        assert!(!presence.is_running(data.path()), "the lock is released although the PID exists");
     }
 }

@@ -1,4 +1,4 @@
-//! `quorate proxy`: the cluster on a local port. What it serves is in [`crate::http`].
+//! The `proxy` command: flag handling and lifecycle. The handlers are in [`crate::http`].
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -15,18 +15,18 @@ use crate::listening::{Listening, held};
 use crate::signals;
 use crate::start::{logging, raise_open_files};
 
-/// How long a server is looked for before the log says that none is there.
+/// A warning is logged if no server is reachable this long after startup.
 const LOOK_MAX_WAIT: Duration = Duration::from_secs(5);
 
-/// Serves until a signal asks it to end.
+/// Runs the proxy until it receives a signal.
 ///
 /// # Errors
-/// [`Failure::Usage`] for what is wrong with the flags, and for a port that is in use.
+/// [`Failure::Usage`] for invalid flags or a port that is in use.
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let (options, database) = cluster(args)?;
     let _logging = logging::start(&args.log, args.log_format)?;
     raise_open_files();
-    // One thread: what a request needs here is less than waking another one.
+    // Single-threaded, because a request costs less than waking another thread.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -42,18 +42,19 @@ async fn serve(args: &Args, options: Options, database: Option<String>) -> Resul
     let listening = listen(args).await?;
     let (end, ended) = watch::channel(false);
     let drain = move || {
-        info!("ending when the requests under way are answered; a second signal ends at once");
+        info!("shutting down after in-flight requests finish; a second signal stops immediately");
         let _ = end.send(true);
     };
-    signals::listen(drain, || {}, "a second signal cut requests under way short")?;
+    signals::listen(drain, || {}, "a second signal interrupted in-flight requests")?;
     let to: Vec<String> =
         options.servers.iter().map(|(host, port)| format!("{host}:{port}")).collect();
     let lends = options.token.is_some();
-    let proxy = Proxy::new(options, database, ended)
-        .map_err(|error| Failure::Refused(format!("no randomness: {error}")))?;
+    let proxy = Proxy::new(options, database, ended).map_err(|error| {
+        Failure::Refused(format!("the OS random number generator failed: {error}"))
+    })?;
     match proxy.begin().await {
         Err(error @ ConnectError::Tls { .. }) => return Err(Failure::Usage(error.to_string())),
-        Err(error) => warn!("{error}; requests wait for it, as long as they may take"),
+        Err(error) => warn!(%error, "cannot connect to the cluster yet; requests will wait"),
         Ok(()) => {}
     }
     if let Some(tls) = &tls {
@@ -63,23 +64,24 @@ async fn serve(args: &Args, options: Options, database: Option<String>) -> Resul
     let scheme = if tls.is_some() { "https" } else { "http" };
     let at = listening.address;
     if tls.is_none() && !at.ip().is_loopback() {
-        warn!(%at, "tokens and data travel readably to this port: --tls-cert and --tls-key end that");
+        warn!(%at, "listening without TLS on a non-loopback address; tokens and data are unencrypted \
+             unless --tls-cert and --tls-key are set");
     }
     info!(listening = %at, to = %to.join(","), lends_token = lends, "proxy started");
-    // For programs that have let the system choose the port; nobody need read it.
+    // Print the URL for callers that used port 0. A closed stdout is fine.
     let _ = writeln!(std::io::stdout(), "{scheme}://{at}");
     let looked = proxy.clone();
     tokio::spawn(async move {
         if let Some(reason) = looked.unreached(LOOK_MAX_WAIT).await {
-            warn!("{reason}");
+            warn!(%reason, "cluster is unavailable");
         }
     });
     http::serve_proxy(listening, proxy, acceptor).await;
-    info!("proxy ended");
+    info!("proxy stopped");
     Ok(())
 }
 
-/// The way to the cluster, and the database of drivers that name none.
+/// Returns the client options and the default database for libSQL drivers.
 fn cluster(args: &Args) -> Result<(Options, Option<String>), Failure> {
     let usage = |problem: String| Err(Failure::Usage(problem));
     let data = args.data.as_deref().unwrap_or(DATA_DEFAULT.as_ref());
@@ -90,12 +92,12 @@ fn cluster(args: &Args) -> Result<(Options, Option<String>), Failure> {
     };
     if let Some(shard) = shard {
         return usage(format!(
-            "--to: a proxy serves all shards: leave '/{shard}' out; requests name theirs by ?shard="
+            "--to must not name a shard: remove '/{shard}'; requests select a shard with ?shard="
         ));
     }
     if options.timeout != Options::new(Vec::new()).timeout {
         return usage(
-            "--to: each request has a time-out of its own (\"timeout_ms\"): leave timeout-ms out"
+            "--to must not set timeout-ms: each request sets its own timeout with \"timeout_ms\""
                 .to_owned(),
         );
     }
@@ -110,15 +112,15 @@ fn cluster(args: &Args) -> Result<(Options, Option<String>), Failure> {
     }
     if options.token.is_some() && !args.listen.ip().is_loopback() && !args.lend_token {
         return usage(format!(
-            "--listen {}: whoever reaches this port would act by the proxy's token. Leave the token out, \
-             so that each request brings its own; or say --lend-token",
+            "--listen {} would let any remote client use the proxy's token. Omit the token so \
+             that each request needs its own, or pass --lend-token",
             args.listen
         ));
     }
     Ok((options, database))
 }
 
-/// A URL as it may be shown: the token may stand behind the question mark.
+/// Strips the query string, which may contain a token.
 fn without_keys(url: &str) -> &str {
     url.split('?').next().unwrap_or_default()
 }
@@ -126,8 +128,8 @@ fn without_keys(url: &str) -> &str {
 async fn listen(args: &Args) -> Result<Listening, Failure> {
     held(args.listen).await.map_err(|error| {
         Failure::Usage(format!(
-            "the proxy cannot listen on {}: {error}. Give another address with --listen; port 0 takes a \
-             free one and prints it",
+            "the proxy cannot listen on {}: {error}. Choose another address with --listen; port 0 \
+             picks a free port and prints it",
             args.listen
         ))
     })
@@ -156,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn the_url_names_the_cluster_and_perhaps_the_database() {
+    fn url_gives_servers_and_optional_database() {
         let (options, database) = cluster(&args(&["--to", "quorate://a,b:7"])).unwrap();
         assert_eq!((options.servers.len(), database), (2, None));
         let (_, database) = cluster(&args(&["--to", "quorate://a/demo"])).unwrap();
@@ -167,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_lent_beyond_this_machine_only_if_that_is_said() {
+    fn remote_use_of_token_requires_lend_token() {
         let to = ["--to", "quorate://a", "--listen", "0.0.0.0:8081"];
         let (options, _) = cluster(&args(&to)).unwrap();
         assert_eq!(options.token, None);
@@ -184,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_in_a_url_is_not_shown() {
+    fn errors_do_not_reveal_token_in_url() {
         let said = problem(&["--to", "quorate://a/x/y?token=secret"]);
         assert!(!said.contains("secret"), "{said}");
         assert_eq!(without_keys("quorate://a?token=secret"), "quorate://a");

@@ -1,4 +1,5 @@
-//! `quorate recover --unsafe`: one stopped node goes on alone when its quorum never comes back.
+//! `quorate recover --unsafe`: turns one stopped node into a new single-server cluster after
+//! permanent quorum loss.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,14 +15,15 @@ use crate::cli::Recover;
 use crate::exit::Failure;
 use crate::start::directory::become_its_owner;
 
-/// Shows what would be kept and lost; with the cluster's id as confirmation, does it.
+/// Prints what would be kept and lost, and performs the recovery if `--confirm` matches the cluster
+/// ID.
 pub(crate) fn run(args: &Recover) -> Result<(), Failure> {
     let data = args.data.as_path();
     if !args.accept_unsafe {
         return Err(Failure::Usage(
-            "recovering gives up the promise that an acknowledged write is never lost: what only \
-             the missing servers held is gone. If they will never come back, add --unsafe; see \
-             `quorate recover --help`"
+            "recovery can lose acknowledged writes: anything held only by the missing servers is \
+             discarded. If those servers are lost permanently, add --unsafe; see `quorate recover \
+             --help`"
                 .to_owned(),
         ));
     }
@@ -40,19 +42,20 @@ pub(crate) fn run(args: &Recover) -> Result<(), Failure> {
     let expected = recovery.from.short();
     match args.confirm.as_deref() {
         None => Err(Failure::Usage(format!(
-            "nothing was changed. To do it: quorate recover --unsafe --data {} --confirm {expected}",
+            "nothing was changed. To recover, run: quorate recover --unsafe --data {} --confirm \
+             {expected}",
             data.display()
         ))),
         Some(given) if !given.eq_ignore_ascii_case(&expected) => Err(Failure::Usage(format!(
-            "nothing was changed: --confirm {given} is not the cluster of this directory, which is \
+            "nothing was changed: --confirm {given} does not match this directory's cluster ID, \
              {expected}"
         ))),
         Some(_) => {
             store::append_offline(data, &recovery.ops).map_err(unusable)?;
             let (into, data) = (recovery.into.short(), data.display());
-            println!("\nDone: cluster {into}. Start the node: quorate start --data {data}");
+            println!("\nRecovered as cluster {into}. Start the node: quorate start --data {data}");
             println!(
-                "Bring every other server back with an empty directory, or with --new-identity."
+                "Restart every other server with an empty data directory, or with --new-identity."
             );
             Ok(())
         }
@@ -61,7 +64,9 @@ pub(crate) fn run(args: &Recover) -> Result<(), Failure> {
 
 fn unusable(error: StoreError) -> Failure {
     match error {
-        StoreError::Absent { .. } => Failure::Usage(format!("{error}; name it with --data")),
+        StoreError::Absent { .. } => {
+            Failure::Usage(format!("{error}; specify the directory with --data"))
+        }
         StoreError::Locked { .. } => Failure::Storage(format!(
             "{error}. Only a stopped node can be recovered; `quorate status` shows whether the \
              running one has lost its quorum"
@@ -70,8 +75,8 @@ fn unusable(error: StoreError) -> Failure {
     }
 }
 
-/// Where the live copies of shards stand. One that cannot be read says nothing, and is named: its node
-/// could not use it either.
+/// Returns the position of each shard's live copy. An unreadable copy is reported and skipped,
+/// since the node could not use it either.
 fn stand(recovered: &Recovered, data: &Path) -> BTreeMap<LogId, Position> {
     let files = Files::new(data);
     let mut copies = BTreeMap::new();
@@ -85,9 +90,11 @@ fn stand(recovered: &Recovered, data: &Path) -> BTreeMap<LogId, Position> {
     copies
 }
 
-/// A node reads a damaged log up to the first entry that is lost. What its copy holds makes up for those,
-/// and after a power failure the newest writes may stand in the log alone, behind them: of each such log all
-/// that can be read up to the first loss behind its copy.
+/// Extends each corrupt log past the gaps that its copy covers.
+///
+/// Normal startup reads a log only up to the first missing entry. Entries up to the copy's position
+/// are not needed, and after a power failure the newest writes may exist only in the log beyond
+/// such a gap. This keeps every readable entry up to the first gap after the copy's position.
 fn read_past_losses(
     recovered: &mut Recovered,
     copies: &BTreeMap<LogId, Position>,
@@ -114,12 +121,12 @@ fn read_past_losses(
 fn new_cluster() -> Result<ClusterId, Failure> {
     let mut random = [0; 16];
     getrandom::fill(&mut random).map_err(|error| {
-        Failure::Refused(format!("the operating system gives no randomness: {error}"))
+        Failure::Refused(format!("the OS random number generator failed: {error}"))
     })?;
     Ok(ClusterId(u128::from_le_bytes(random)))
 }
 
-/// What the operator decides on.
+/// Formats the recovery plan for the operator.
 fn shown(recovery: &Recovery, data: &Path) -> String {
     use std::fmt::Write;
     let mut text = String::new();
@@ -128,7 +135,7 @@ fn shown(recovery: &Recovery, data: &Path) -> String {
     // Writing to a String does not fail.
     let _ = writeln!(text, "data directory  {}", data.display());
     let _ = writeln!(text, "cluster         {} (group {})", from.short(), before.group);
-    let _ = writeln!(text, "goes on alone   {kept}, under a new cluster id");
+    let _ = writeln!(text, "survivor        {kept}, under a new cluster id");
     for (id, server) in before.servers.iter().filter(|(id, _)| *id != survivor) {
         let status = match server.status {
             ServerStatus::Online => "ONLINE",
@@ -136,7 +143,7 @@ fn shown(recovery: &Recovery, data: &Path) -> String {
         };
         let (name, at) = (&server.name, server.addresses.node);
         let _ =
-            writeln!(text, "given up        {name} ({}), at {at}, last known {status}", id.short());
+            writeln!(text, "abandoned       {name} ({}), at {at}, last known {status}", id.short());
     }
     let databases: Vec<&str> = configuration.databases.keys().map(String::as_str).collect();
     let databases = if databases.is_empty() { "none".to_owned() } else { databases.join(", ") };
@@ -153,9 +160,9 @@ fn shown(recovery: &Recovery, data: &Path) -> String {
     }
     let _ = writeln!(
         text,
-        "\nEntries that only the other servers hold are lost. Compare the last indexes with those of\n\
-         any other directory that is left, and recover the one whose logs end last. Never start a\n\
-         server that was given up on its old directory again: it would be a second cluster."
+        "\nEntries held only by the other servers will be lost. Compare the last indexes with those of\n\
+         any other surviving directory, and recover the most recent one. Never restart an abandoned\n\
+         server on its old directory: it would form a second cluster."
     );
     text
 }

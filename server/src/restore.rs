@@ -1,4 +1,4 @@
-//! `quorate restore`: a file becomes the content of a shard.
+//! The `restore` command, which replaces a shard's contents with an SQLite file.
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Read as _, Seek as _};
@@ -20,16 +20,16 @@ use crate::terminal::{confirm, style};
 
 const MAGIC: &[u8; 16] = b"SQLite format 3\0";
 
-/// `quorate restore`.
+/// Runs `quorate restore`.
 pub(crate) fn restore(args: &Restore) -> Result<(), Failure> {
     let (database, in_name) = named(&args.database)?;
     let shard = in_name.unwrap_or(MAIN);
     let (file, bytes) = open(&args.file)?;
     let client = Client::find(&args.target)?;
-    // What is misspelt is found out before the file is on its way.
+    // Catch a misspelled name before uploading the file.
     let view: DatabaseView = client.get(&format!("/db/{database}"))?;
     if !view.shards.contains_key(shard) {
-        let problem = format!("the database '{database}' has no shard '{shard}'");
+        let problem = format!("database '{database}' has no shard '{shard}'");
         return Err(Failure::Refused(problem));
     }
     if !args.yes {
@@ -37,11 +37,11 @@ pub(crate) fn restore(args: &Restore) -> Result<(), Failure> {
             eprintln!("warning: {stuck}");
         }
         let question = format!(
-            "all content of {database}/{shard} is replaced, on every server, by that of {}; what is \
-             written until then goes with it. Do it?",
+            "replace all contents of {database}/{shard} on every server with {}? All writes made \
+             before the restore will be overwritten.",
             args.file.display()
         );
-        confirm(&question, "give --yes to replace all content")?;
+        confirm(&question, "pass --yes to replace all contents")?;
     }
     let bar = bar(bytes);
     let path = format!("/db/{database}/restore?shard={shard}&timeout_ms={}", args.timeout * 1000);
@@ -50,8 +50,8 @@ pub(crate) fn restore(args: &Restore) -> Result<(), Failure> {
     bar.finish_and_clear();
     let done = done.map_err(|failure| match failure {
         Failure::OutcomeUnknown(said) => Failure::OutcomeUnknown(format!(
-            "{said}. Read the data to see whether it is the file's; `quorate verify {database}` says \
-             whether all copies are the same"
+            "{said}. Query the data to see whether it was restored; `quorate verify {database}` \
+             checks that all copies are identical"
         )),
         other => other,
     })?;
@@ -62,8 +62,8 @@ pub(crate) fn restore(args: &Restore) -> Result<(), Failure> {
     let Restored { shard, lsn, bytes, recovered_from, .. } = done;
     let lost = recovered_from.map(|stuck| loss_report(&stuck, lsn)).unwrap_or_default();
     print(&format!(
-        "{database}/{shard} holds the {bytes} bytes of {} as of entry {lsn}. What it held before is in \
-         backup/databases in the data directory of each server\n{lost}",
+        "restored {database}/{shard} ({bytes} bytes) from {} as of entry {lsn}. The previous \
+         contents are in backup/databases in each server's data directory\n{lost}",
         args.file.display()
     ))
 }
@@ -80,25 +80,27 @@ fn loss_report(stuck: &StuckShard, lsn: u64) -> String {
     )
 }
 
-/// The file, as far as can be seen from its beginning and its neighbours.
+/// Opens the file, checking that it has the SQLite header and no non-empty WAL or journal.
 fn open(path: &Path) -> Result<(File, u64), Failure> {
     let shown = path.display();
-    let unread = |error: io::Error| Failure::Usage(format!("{shown} cannot be read: {error}"));
-    // SQLite keeps what belongs to it beside the file itself, not beside a link.
+    let unread = |error: io::Error| Failure::Usage(format!("cannot read {shown}: {error}"));
+    // SQLite keeps the WAL and journal next to the real file, not next to a symlink.
     let path = path.canonicalize().map_err(unread)?;
     let mut file = File::open(&path).map_err(unread)?;
     let mut head = Vec::new();
     (&file).take(MAGIC.len() as u64).read_to_end(&mut head).map_err(unread)?;
     if head != MAGIC {
-        return Err(Failure::Usage(format!("{shown} is no SQLite database: nothing was changed")));
+        return Err(Failure::Usage(format!(
+            "{shown} is not a SQLite database; nothing was changed"
+        )));
     }
     for suffix in ["-wal", "-journal"] {
         let mut beside = path.clone();
         beside.as_mut_os_string().push(suffix);
         if beside.metadata().is_ok_and(|found| found.len() > 0) {
             return Err(Failure::Usage(format!(
-                "{} holds a part of {shown}: close the program that uses it, or copy it with \
-                 sqlite3's `.backup`. Nothing was changed",
+                "{} holds uncheckpointed changes to {shown}: close the program that uses the \
+                 database, or copy it with sqlite3's `.backup`. Nothing was changed",
                 beside.display()
             )));
         }
@@ -114,7 +116,7 @@ fn bar(bytes: u64) -> ProgressBar {
     }
     let bar = ProgressBar::new(bytes)
         .with_style(style("[{bar:30}] {bytes}/{total_bytes} {bytes_per_sec} {msg}"))
-        .with_message("to this node, which checks it and gives it to the others");
+        .with_message("uploading; the node then validates and distributes the file");
     bar.enable_steady_tick(Duration::from_millis(200));
     bar
 }
@@ -127,12 +129,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_database_or_only_a_part_of_one_is_not_sent() {
+    fn invalid_or_incomplete_database_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.sqlite");
-        assert!(matches!(open(&path), Err(Failure::Usage(why)) if why.contains("cannot be read")));
+        assert!(matches!(open(&path), Err(Failure::Usage(why)) if why.contains("cannot read")));
         std::fs::write(&path, "no").unwrap();
-        assert!(matches!(open(&path), Err(Failure::Usage(why)) if why.contains("no SQLite")));
+        assert!(matches!(open(&path), Err(Failure::Usage(why)) if why.contains("not a SQLite")));
         std::fs::write(&path, [&MAGIC[..], &[0; 500]].concat()).unwrap();
         assert_eq!(open(&path).unwrap().1, 516);
         let link = dir.path().join("link.sqlite");
@@ -146,6 +148,8 @@ mod tests {
         for path in [&path, &link] {
             assert!(matches!(open(path), Err(Failure::Usage(why)) if why.contains("x.sqlite-wal")));
         }
-        assert!(matches!(open(&odd), Err(Failure::Usage(why)) if why.contains("holds a part")));
+        assert!(
+            matches!(open(&odd), Err(Failure::Usage(why)) if why.contains("uncheckpointed changes"))
+        );
     }
 }

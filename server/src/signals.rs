@@ -1,14 +1,15 @@
-//! SIGTERM and SIGINT: the first ends in good order, the second at once.
+//! Signal handling: the first SIGTERM or SIGINT starts a graceful shutdown, and the second exits
+//! immediately.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::exit::Failure;
 
-/// Listens from now on: does `first` at the first signal; at the second `last`, and then ends the process, for
-/// the reason in `killed`.
+/// Installs the handlers. The first signal calls `first`. The second calls `last` and exits with
+/// the message `killed`.
 ///
 /// # Errors
-/// [`Failure::Refused`] if the system does not let it.
+/// [`Failure::Refused`] if a handler cannot be installed.
 pub(crate) fn listen(
     first: impl FnOnce() + Send + 'static,
     last: impl FnOnce() + Send + 'static,
@@ -28,17 +29,19 @@ pub(crate) fn listen(
     Ok(())
 }
 
-/// SIGHUP has certificates read anew. Without any it means nothing, and by default it would end the process.
+/// Ignores SIGHUP, which would otherwise end the process. Used when there are no certificates to
+/// reload.
 ///
 /// # Errors
-/// [`Failure::Refused`] if the system does not let it.
+/// [`Failure::Refused`] if the handler cannot be installed.
 pub(crate) fn pass_over_hangup() -> Result<(), Failure> {
     catch(SignalKind::hangup()).map(drop)
 }
 
-/// From now on, and for as long as the process lives.
+/// The handler stays installed for the life of the process, even if the `Signal` is dropped.
 fn catch(kind: SignalKind) -> Result<Signal, Failure> {
-    signal(kind).map_err(|error| Failure::Refused(format!("signals cannot be caught: {error}")))
+    signal(kind)
+        .map_err(|error| Failure::Refused(format!("cannot install signal handlers: {error}")))
 }
 
 async fn next(terminate: &mut Signal, interrupt: &mut Signal) {

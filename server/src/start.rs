@@ -1,4 +1,4 @@
-//! `quorate start`: from flags and files to a running node, and to its end.
+//! `quorate start`: sets up a node from flags and files and runs it until it stops.
 
 mod advertise;
 pub(crate) mod directory;
@@ -36,20 +36,20 @@ use crate::token::Token;
 use ports::Ports;
 use setup::Prepared;
 
-/// The first signal has the node leave in good order, the second stops it at once.
+/// The first signal starts a graceful shutdown, and the second exits immediately.
 fn leave_on_signals(handle: Handle, presence: Arc<PresenceFile>) -> Result<(), Failure> {
     let leave = move || {
         info!("shutting down gracefully; a second signal stops immediately");
         tokio::spawn(async move { handle.command(Command::Stop).await });
     };
     let stop = move || {
-        warn!("stopping at once, as a second signal asks: the others will find this node away");
+        warn!("second signal received; stopping without a graceful shutdown");
         presence.remove();
     };
-    signals::listen(leave, stop, "a second signal cut the graceful stop short")
+    signals::listen(leave, stop, "a second signal interrupted the graceful shutdown")
 }
 
-/// Starts a node and returns when it has ended.
+/// Starts a node and returns when it has stopped.
 pub(crate) fn run(args: &Start) -> Result<(), Failure> {
     directory::become_its_owner(&args.data)?;
     if let Some(parent) = args.ends_with {
@@ -57,13 +57,13 @@ pub(crate) fn run(args: &Start) -> Result<(), Failure> {
     }
     let _logging = logging::start(&args.log, args.log_format)?;
     raise_open_files();
-    // One thread for the node, its links and HTTP: what a write does there takes less than waking
-    // another thread would. What waits for a disk or may take long (the log store, the engines,
-    // copies) has threads of its own.
+    // The node, its links and HTTP share one thread, because handling a write costs less than
+    // waking another thread. Disk I/O and slow work (log store, SQLite, transfers) have their own
+    // threads.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        // What blocks would panic where no thread can be had for it and there is none yet. So there is one from the
-        // beginning, and it stays.
+        // `spawn_blocking` panics if the pool is empty and no thread can be created, so one
+        // blocking thread is started up front and kept alive.
         .thread_keep_alive(Duration::from_secs(365 * 24 * 3600))
         .build()
         .map_err(|error| Failure::Storage(format!("cannot start the runtime: {error}")))?;
@@ -71,13 +71,13 @@ pub(crate) fn run(args: &Start) -> Result<(), Failure> {
         let _ = tokio::task::spawn_blocking(|| ()).await;
         node(args).await
     });
-    // What is still being done to files may take hours, and is begun anew at the next start.
+    // Do not wait for background file work, which can take hours and is redone at the next start.
     runtime.shutdown_background();
     ended
 }
 
-/// Clients and listeners may be thousands of connections. The usual soft limit of open files is 1024,
-/// for programs that can count no further; the hard one is what the operator allows.
+/// Raises the soft limit on open files, usually 1024, to the hard limit, because a node may serve
+/// thousands of connections.
 pub(crate) fn raise_open_files() {
     let limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {
@@ -85,8 +85,8 @@ pub(crate) fn raise_open_files() {
     }
 }
 
-/// How many connections a port serves at once: `most`, or a quarter of the files that this process may have open.
-/// The logs and databases need files too, and a log that cannot begin a new one ends the node.
+/// The connection limit of a port: `most`, or a quarter of the open-file limit if that is lower.
+/// Logs and databases need descriptors too, and failing to open a log segment stops the node.
 pub(crate) fn places(most: u32) -> u32 {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     u32::try_from(files / 4).map_or(most, |share| share.clamp(8, most))
@@ -137,12 +137,13 @@ async fn node(args: &Start) -> Result<(), Failure> {
     let tls = tls.map(|tls| tls.acceptor()).transpose()?;
     let serving = Serving { handle, listening, for_clients, tls, end, ended };
     let ending = one_after_another(prepared, dir, (&data, &presence), serving, inbox).await;
-    // After a failure it may still be there.
+    // After an error, the file may not have been removed yet.
     presence.remove();
     ending
 }
 
-/// HTTP and the port for clients, until the first identity of the node is up; it then serves all that follow.
+/// The HTTP and client listeners. They start serving once the node's first identity is up, and stay
+/// open across identity changes.
 struct Serving {
     handle: Handle,
     listening: Option<Listening>,
@@ -152,8 +153,8 @@ struct Serving {
     ended: watch::Receiver<bool>,
 }
 
-/// Runs the node; if its cluster dissolves into another, moves what it had aside and goes on as a
-/// new node of that one.
+/// Runs the node. If its cluster dissolves into another, moves its data aside and continues as a
+/// new node of that cluster.
 async fn one_after_another(
     mut prepared: Prepared,
     mut dir: DataDir,
@@ -169,7 +170,9 @@ async fn one_after_another(
     let warnings = prepared.warnings.clone();
     let (rules, database) = (prepared.rules.clone(), prepared.default_database.clone());
     let app = App::new(handle, token.clone(), warnings, rules, database);
-    let app = app.map_err(|error| Failure::Refused(format!("no randomness: {error}")))?;
+    let app = app.map_err(|error| {
+        Failure::Refused(format!("the OS random number generator failed: {error}"))
+    })?;
     let mut servers = JoinSet::new();
     let mut brings_to = None;
     let reason = loop {
@@ -216,11 +219,11 @@ async fn one_after_another(
         brings_to = brings.map(|_| into);
         prepared.follow(name, addresses);
     };
-    info!(%reason, "node ended");
+    info!(%reason, "node stopped");
     file.remove();
     drop(dir);
     inbox.close(reason.clone());
-    // Whoever asked the node to stop gets the answer; then the process ends.
+    // Let the pending stop request get its response before the process exits.
     let _ = end.send(true);
     servers.join_all().await;
     ending(reason, data)
@@ -256,21 +259,21 @@ fn report_archives(data: &Path, app: &App) {
     app.archives.send_replace(archives);
 }
 
-/// Moves the contents of a dissolved node's directory aside and makes a new node in it.
+/// Moves a dissolved node's data aside and creates a new identity in the directory.
 fn move_on(dir: DataDir, follows: &Follows, into: ClusterId) -> Result<DataDir, Failure> {
     let (id, aside) = dir.follow(follows).map_err(|error| Failure::Storage(error.to_string()))?;
     let aside = aside.map(|a| a.display().to_string()).unwrap_or_default();
     if follows.brings {
         warn!(
             %into, %id, aside,
-            "this node's cluster of one server has dissolved into another of its group: it joins that \
-             one as a new node, and its databases are taken there from where they were moved aside"
+            "single-server cluster dissolved into another cluster of its group; joining it as a \
+             new node and importing the databases that were moved aside"
         );
     } else {
         warn!(
             %into, %id, aside,
-            "this node's cluster has dissolved into another of its group: what it held was moved \
-             aside, and it joins that one as a new node"
+            "cluster dissolved into another cluster of its group; data was moved aside, joining \
+             it as a new node"
         );
     }
     Ok(dir)
@@ -278,7 +281,7 @@ fn move_on(dir: DataDir, follows: &Follows, into: ClusterId) -> Result<DataDir, 
 
 fn storage(data: &Path, error: &std::io::Error) -> Failure {
     let data = data.display();
-    Failure::Storage(format!("the data directory {data} cannot be written: {error}"))
+    Failure::Storage(format!("cannot write to the data directory {data}: {error}"))
 }
 
 fn unopened(error: RuntimeError) -> Failure {
@@ -295,30 +298,31 @@ fn ending(reason: StopReason, data: &Path) -> Result<(), Failure> {
         StopReason::Left => Ok(()),
         StopReason::LeftUnheard => Err(Failure::LeftUnheard(reason.to_string())),
         StopReason::StaleDisk(_) => Err(Failure::StaleDisk(format!(
-            "{reason}. The directory {data} is an old copy (restored from a backup?), or another \
-             node runs on a copy of it. It must not take part as it is, for it has forgotten what \
-             it promised. If you have the directory it was copied from, start on that one. \
-             Otherwise come back as a new node, nothing is deleted: \
-             quorate start --new-identity --data {data} (as the user whom the directory belongs to). If \
-             all servers were put back, do not: see docs/operations/recovery.md"
+            "{reason}. The directory {data} is outdated (restored from a backup?), or another \
+             node is running on a copy of it. It cannot rejoin as it is, because it may lack \
+             votes and writes that it has acknowledged. If you still have the original directory, \
+             start on that one. Otherwise rejoin as a new node, which deletes nothing: quorate \
+             start --new-identity --data {data} (as the directory's owner). If all servers were \
+             restored from backups, do not do this; see docs/operations/recovery.md"
         ))),
         StopReason::ForgottenByOthers { .. } => Err(Failure::StaleDisk(format!(
             "{reason}. The directory {data} may be the only one that holds the newest data: do NOT start it \
              with --new-identity. Stop all servers, and see docs/operations/recovery.md"
         ))),
         StopReason::Removed => Err(Failure::Removed(format!(
-            "{reason}. Its data directory {data} is as it was. Started again, the node asks to be \
-             let in again: quorate start --data {data}"
+            "{reason}. Its data directory {data} is unchanged. To rejoin the cluster, run: \
+             quorate start --data {data}"
         ))),
         StopReason::StorageFailed(_) => Err(Failure::Storage(format!(
-            "{reason}. Nothing that was acknowledged is lost: the other servers go on, and this \
-             one returns with the same directory once the disk takes writes again. Look for a full \
+            "{reason}. No acknowledged write is lost: the other servers continue, and this one \
+             can restart on the same directory once the disk is writable again. Check for a full \
              or failing disk under {data}"
         ))),
         StopReason::NewerRelease => Err(Failure::Storage(format!(
-            "{reason}. Nothing is lost: start the release on {data} that the cluster's other servers run"
+            "{reason}. No data is lost: start {data} with the release that the cluster's other \
+             servers run"
         ))),
-        // Handled where it can be followed.
+        // Unreachable in practice: the run loop handles dissolution.
         StopReason::Dissolved { .. } => Err(Failure::Refused(reason.to_string())),
     }
 }

@@ -1,4 +1,4 @@
-//! `quorate status` as a person wants it: who is there, who decides, and what is wrong.
+//! Renders `quorate status` as text: a summary, the server table, and a list of problems.
 
 mod grid;
 mod parts;
@@ -15,10 +15,10 @@ use crate::copy_status::CopyNews;
 use crate::view::{ServerHealth, ServerView, StatusView, Unserved};
 pub(crate) use parts::Screen;
 
-/// How many addresses of refused peers are shown.
+/// Maximum number of refused peer addresses shown.
 const REFUSED_SHOWN: usize = 8;
 
-/// The whole: with the table of servers, and what has been gathered.
+/// Renders the full status, including any cluster statistics in `view`.
 pub(crate) fn render(view: &StatusView, with_servers: bool, screen: Screen) -> String {
     let mut text = String::new();
     head(&mut text, view);
@@ -42,7 +42,7 @@ pub(crate) fn render(view: &StatusView, with_servers: bool, screen: Screen) -> S
 fn head(text: &mut String, view: &StatusView) {
     let cluster = match &view.cluster {
         Some(cluster) => format!("cluster {}", short(cluster)),
-        None => "in no cluster yet".to_owned(),
+        None => "not in a cluster yet".to_owned(),
     };
     let _ = writeln!(
         text,
@@ -51,10 +51,10 @@ fn head(text: &mut String, view: &StatusView) {
         view.version,
         quorum(view)
     );
-    let start = view.start.map_or_else(String::new, |n| format!(", start {n}"));
+    let start = view.start.map_or_else(String::new, |n| format!(", incarnation {n}"));
     let _ = writeln!(
         text,
-        "asked {} ({}), {}{start}, log {}/{} in term {}",
+        "node {} ({}), {}{start}, log {}/{} in term {}",
         view.name,
         short(&view.node),
         view.state,
@@ -92,7 +92,7 @@ fn servers(view: &StatusView, colors: bool) -> Table {
         table.force_no_tty();
     }
     let columns =
-        ["SERVER", "ID", "ROLE", "REGISTRATION", "STATUS", "NODE ADDRESS", "HTTP", "HEARD", ""];
+        ["SERVER", "ID", "ROLE", "REGISTRATION", "STATUS", "NODE ADDRESS", "HTTP", "LAST SEEN", ""];
     table.set_header(columns.map(|c| bold(c, colors)));
     for server in &view.servers {
         let http = server.http.map_or_else(|| "-".to_owned(), |a| a.to_string());
@@ -118,7 +118,7 @@ fn bold(text: &str, colors: bool) -> Cell {
 fn role(server: &ServerView) -> &'static str {
     match (server.role, server.voter) {
         (Role::Master, true) => "master",
-        (Role::Master, false) => "master (learning)",
+        (Role::Master, false) => "master (not yet voting)",
         (Role::Replica, false) => "replica",
         (Role::Replica, true) => "replica (still voting)",
     }
@@ -140,10 +140,10 @@ fn status(server: &ServerView, colors: bool) -> Cell {
     if colors { Cell::new(text).fg(color) } else { Cell::new(text) }
 }
 
-/// How long ago, in the unit a person would use.
+/// Formats the time since the last contact with a server.
 fn heard(server: &ServerView) -> String {
     if server.answering {
-        return "(asked)".to_owned();
+        return "(self)".to_owned();
     }
     match server.heard_ms {
         None => "never".to_owned(),
@@ -168,23 +168,23 @@ fn marks(server: &ServerView) -> String {
     marks.join(", ")
 }
 
-/// What is wrong, each with what to do, most pressing first.
+/// The current problems with advice for each, most urgent first.
 fn reasons(view: &StatusView) -> Vec<String> {
     let mut reasons = Vec::new();
     if view.damaged {
         reasons.push(
-            "DAMAGED: part of this node's log is unreadable, so it takes no part in decisions. \
-             Stop it and bring it back with `quorate start --new-identity`: it copies everything \
-             from the others. If no other server has its databases, do not: `quorate recover` \
-             keeps what can be read (`quorate recover --help`)."
+            "DAMAGED: part of this node's log is unreadable, so it does not vote. Restart it with \
+             `quorate start --new-identity` to copy everything from the other servers. If no \
+             other server has its databases, use `quorate recover` instead, which keeps the \
+             readable data (see `quorate recover --help`)."
                 .to_owned(),
         );
     }
     if !view.needed_by.is_empty() {
         reasons.push(format!(
-            "REMOVED: an operator has taken this server out of the cluster. It goes on voting for {}, \
-             which could not decide without it, and ends by itself when others are back. The servers \
-             that it lists are those it knew of last.",
+            "REMOVED: an operator removed this server from the cluster. It keeps voting for {}, \
+             which would otherwise lose quorum, and stops by itself when other servers are back. \
+             The server list is the last one it received.",
             view.needed_by.join(", ")
         ));
     }
@@ -205,17 +205,17 @@ fn reasons(view: &StatusView) -> Vec<String> {
         let why = clash.map_or("both have several servers and hold databases", |(_, why)| why);
         let (other, data) = (short(other), view.data_dir.as_deref().unwrap_or("DIR"));
         reasons.push(format!(
-            "SPLIT: cluster {other} has the same group name but was not merged automatically: {why}. \
-             Both keep serving. To make this cluster give way, archiving its conflicting databases \
-             and importing the rest, run `quorate merge --into {other} --data {data}`. To keep this \
-             cluster's databases instead, see `quorate status` on the other cluster."
+            "SPLIT: cluster {other} has the same group name but was not merged automatically: \
+             {why}. Both keep serving. To dissolve this cluster, archiving its conflicting \
+             databases and importing the rest, run `quorate merge --into {other} --data {data}`. \
+             To keep this cluster's databases instead, see `quorate status` on the other cluster."
         ));
     }
     reasons.extend(discovery_problems(view));
     if let Some(refused) = &view.join_refused
         && view.join_advice.is_none()
     {
-        reasons.push(format!("JOIN REFUSED: {refused}. The node goes on asking."));
+        reasons.push(format!("JOIN REFUSED: {refused}. The node keeps trying."));
     }
     if !view.refused.is_empty() {
         let mut peers: Vec<String> =
@@ -225,21 +225,21 @@ fn reasons(view: &StatusView) -> Vec<String> {
         }
         reasons.push(format!(
             "REFUSED: the group, the password or the encryption settings of this node differ from \
-             those of {}. The node goes on trying.",
+             those of {}. The node keeps trying.",
             peers.join(", ")
         ));
     }
     if let Some(expect) = view.expect.filter(|e| e.missing > 0) {
         let (missing, expected) = (expect.missing, expect.expected);
         reasons.push(format!(
-            "EXPECT: {missing} of the {expected} servers expected have never been here; no database \
-             can be created until they are."
+            "EXPECT: {missing} of the {expected} expected servers have never joined; no database \
+             can be created until they do."
         ));
     }
     if view.state == State::Returning && view.no_quorum.is_none() {
         reasons.push(
-            "RETURNING: this node was a member before its restart and has not been welcomed back \
-             by one yet."
+            "RETURNING: this node has restarted and is waiting for another member to accept it \
+             back."
                 .to_owned(),
         );
     }
@@ -251,7 +251,8 @@ fn reasons(view: &StatusView) -> Vec<String> {
         .collect();
     if !away.is_empty() {
         reasons.push(format!(
-            "AWAY: {}. Still counted and awaited; `quorate server remove NAME` ends that.",
+            "AWAY: {}. Still counted towards the quorum; use `quorate server remove NAME` if gone \
+             permanently.",
             away.join(", ")
         ));
     }
@@ -283,29 +284,29 @@ fn discovery_problems(view: &StatusView) -> Vec<String> {
     problems.chain(unreachable).map(|problem| format!("DISCOVERY: {problem}. {effect}")).collect()
 }
 
-/// What is said of a copy that is not whole.
+/// The problem line for an incomplete copy.
 fn copy(news: &CopyNews) -> Option<String> {
     let CopyNews { database, shard, server, .. } = news;
     let of = format!("COPY: {database}/{shard} on {server}");
     match (&news.progress, &news.lacks) {
         (Some(progress), _) if progress.total == 0 => {
-            Some(format!("{of} is fetched from {}, which makes it ready.", progress.donor))
+            Some(format!("{of} is waiting for {} to prepare a snapshot.", progress.donor))
         }
         (Some(progress), _) => {
             let bytes = |count| HumanBytes(count).to_string();
             let left = progress.seconds_left.map(|s| format!(", {s} s left")).unwrap_or_default();
             let (done, total) = (bytes(progress.done), bytes(progress.total));
             let (donor, rate) = (&progress.donor, bytes(progress.rate));
-            Some(format!("{of} is fetched from {donor}: {done} of {total} at {rate}/s{left}."))
+            Some(format!("{of} is syncing from {donor}: {done} of {total} at {rate}/s{left}."))
         }
         (None, Some(why)) => Some(format!(
-            "{of} cannot go on: {why}. It is fetched whole as soon as a server can give it."
+            "{of} needs a full sync: {why}. It starts as soon as a donor is available."
         )),
         (None, None) => None,
     }
 }
 
-/// The first eight digits of an id.
+/// The first eight digits of an ID.
 pub(crate) fn short(id: &str) -> &str {
     id.get(..8).unwrap_or(id)
 }

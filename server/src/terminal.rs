@@ -1,4 +1,4 @@
-//! What is asked and shown on a terminal while a command runs.
+//! Terminal helpers: confirmation prompts, output escaping and progress bars.
 
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 use std::path::Path;
@@ -8,16 +8,16 @@ use tokio::runtime::Runtime;
 
 use crate::exit::Failure;
 
-/// Asks on the terminal; elsewhere nobody could answer, and `otherwise` says what to do.
+/// Asks for confirmation. `otherwise` is the advice given if standard input is not a terminal.
 ///
 /// # Errors
-/// [`Failure::Usage`] where nobody can answer, [`Failure::Refused`] if the answer is not yes.
+/// [`Failure::Usage`] without a terminal, [`Failure::Refused`] unless the answer is yes.
 pub(crate) fn confirm(question: &str, otherwise: &str) -> Result<(), Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::Usage(format!("nothing was changed: {otherwise}")));
     }
     print!("{question} [y/N] ");
-    // What was not shown is not asked, and no answer is no.
+    // I/O errors leave the answer empty, which counts as no.
     let _ = io::stdout().flush();
     let mut answer = String::new();
     let _ = io::stdin().lock().read_line(&mut answer);
@@ -27,7 +27,7 @@ pub(crate) fn confirm(question: &str, otherwise: &str) -> Result<(), Failure> {
     }
 }
 
-/// Text without what a terminal would take for a command; lines stay lines.
+/// Escapes control characters other than newline and tab.
 pub(crate) fn printable(text: &str) -> String {
     let shown = |c: char| -> String {
         match c {
@@ -46,22 +46,23 @@ pub(crate) fn shell_quote(path: &Path) -> String {
     if is_plain { path } else { format!("'{}'", path.replace('\'', r"'\''")) }
 }
 
-/// Whether somebody sits at both ends, who types and reads.
+/// Whether both standard input and standard output are terminals.
 pub(crate) fn is_there() -> bool {
     io::stdin().is_terminal() && io::stdout().is_terminal()
 }
 
-/// What lets a client go on by itself while a command waits for somebody.
+/// Builds a runtime with one worker thread, so that a client keeps running while the command waits
+/// for input.
 ///
 /// # Errors
-/// [`Failure::Refused`] if the system gives no thread.
+/// [`Failure::Refused`] if the runtime cannot be started.
 pub(crate) fn runtime() -> Result<Runtime, Failure> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     runtime.map_err(|error| Failure::Refused(format!("cannot start the runtime: {error}")))
 }
 
-/// How a bar of progress is written.
+/// A progress bar style from a template.
 pub(crate) fn style(form: &str) -> ProgressStyle {
     ProgressStyle::with_template(form).unwrap_or_else(|_| ProgressStyle::default_bar())
 }

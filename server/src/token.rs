@@ -1,4 +1,4 @@
-//! The local admin token: whoever may read the node's data directory may command the node.
+//! The node's admin token. Anyone who can read the data directory can administer the node.
 
 use std::fs;
 use std::io::{self, Write};
@@ -7,23 +7,24 @@ use std::path::{Path, PathBuf};
 
 use quorate_core::configuration::TokenHash;
 
-/// The file's name in the data directory.
+/// File name in the data directory.
 pub(crate) const FILE: &str = "admin.token";
 
-/// How many hexadecimal digits a token has.
+/// Number of hexadecimal digits in a token.
 const DIGITS: usize = 64;
 
-/// A token: 64 hexadecimal digits, made at the first start and kept: while a node restarts, its clients
-/// go on with what they have read, and copies of the file stay good. Whoever wants another one removes
-/// the file and restarts the node.
+/// An admin token of 64 hexadecimal digits. It is generated at the first start and kept, so that
+/// clients and copies of the file remain valid across restarts. To rotate it, delete the file and
+/// restart the node.
 #[derive(Clone)]
 pub(crate) struct Token(String);
 
 impl Token {
-    /// The one of the data directory; a new one if there is none that only its owner can have read.
+    /// Loads the token from `data`. Generates a new one if the file is missing, invalid or
+    /// accessible to other users.
     ///
     /// # Errors
-    /// The operating system gives no randomness.
+    /// The OS random number generator failed.
     pub(crate) fn of(data: &Path) -> io::Result<Self> {
         match Self::read(&path(data)) {
             Some(kept) => Ok(kept),
@@ -42,12 +43,12 @@ impl Token {
         random_hex().map(Self)
     }
 
-    /// Writes it to the data directory, readable by the owner only.
+    /// Writes the token to the data directory with mode 0600.
     ///
     /// # Errors
-    /// What the system says when the file cannot be written.
+    /// Any I/O error.
     pub(crate) fn write(&self, data: &Path) -> io::Result<()> {
-        // Written aside and renamed: a reader sees the old one or the new one, never half of it.
+        // Write and rename, so that readers never see a partial file.
         let aside = data.join(format!("{FILE}.new"));
         let _ = fs::remove_file(&aside);
         let mut file =
@@ -61,7 +62,7 @@ impl Token {
         hash(&self.0)
     }
 
-    /// Whether `given` is the token. Takes the same time wherever the difference is.
+    /// Compares `given` with the token in constant time.
     pub(crate) fn is(&self, given: &str) -> bool {
         let (a, b) = (self.0.as_bytes(), given.as_bytes());
         a.len() == b.len() && a.iter().zip(b).fold(0, |diff, (x, y)| diff | (x ^ y)) == 0
@@ -78,17 +79,17 @@ pub(crate) fn has_admin_format(token: &str) -> bool {
     token.len() == DIGITS && token.bytes().all(|b| b.is_ascii_hexdigit())
 }
 
-/// 256 random bits, in hexadecimal digits.
+/// Generates 256 random bits as hexadecimal digits.
 ///
 /// # Errors
-/// The operating system gives no randomness.
+/// The OS random number generator failed.
 pub(crate) fn random_hex() -> io::Result<String> {
     let mut random = [0_u8; DIGITS / 2];
     getrandom::fill(&mut random).map_err(io::Error::other)?;
     Ok(random.iter().map(|b| format!("{b:02x}")).collect())
 }
 
-/// Where the token of the node on `data` is.
+/// The path of the token file in `data`.
 pub(crate) fn path(data: &Path) -> PathBuf {
     data.join(FILE)
 }
@@ -98,10 +99,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_readable_by_its_owner_only_and_kept_from_start_to_start() {
+    fn token_file_is_private_and_survives_restart() {
         let data = tempfile::tempdir().unwrap();
         let first = Token::of(data.path()).unwrap();
-        assert!(!Token::of(data.path()).unwrap().is(&first.0), "nothing was written");
+        assert!(
+            !Token::of(data.path()).unwrap().is(&first.0),
+            "an unwritten token is not persisted"
+        );
         first.write(data.path()).unwrap();
         let written = fs::read_to_string(path(data.path())).unwrap();
         assert!(first.is(written.trim()) && !first.is(""));
@@ -114,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_that_others_may_have_read_or_that_is_none_is_replaced() {
+    fn exposed_or_malformed_token_is_replaced() {
         let data = tempfile::tempdir().unwrap();
         let first = Token::of(data.path()).unwrap();
         first.write(data.path()).unwrap();

@@ -1,4 +1,4 @@
-//! The commands about users.
+//! The `user` commands.
 
 use std::io::{self, BufRead as _};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -12,7 +12,7 @@ use crate::databases::{pretty, print, table};
 use crate::exit::Failure;
 use crate::http::{Password, TokenView, UserAnswer, UserRequest, UserView};
 
-/// `quorate user …`.
+/// Runs `quorate user`.
 pub(crate) fn user(args: &User) -> Result<(), Failure> {
     match args {
         User::Add { name, role, password_stdin, target } => {
@@ -21,19 +21,19 @@ pub(crate) fn user(args: &User) -> Result<(), Failure> {
             let role = role_of(*role);
             let request = UserRequest::Add { user: name.clone(), role, password };
             let (_, version) = ask(target, &request)?;
-            println!("{name} has the role {role}; the configuration has version {version}");
-            // The first one changes what holds for everybody.
+            println!("added user {name} with role {role} (configuration version {version})");
+            // The first user turns authentication on.
             let users: Vec<UserView> = Client::find(target)?.get("/users").unwrap_or_default();
             if users.len() == 1 {
                 println!(
-                    "from now on everybody needs a token or a password; on a node's own machine its \
-                     data directory is enough"
+                    "authentication is now required: every client needs a token or password. On a \
+                     node's host, --data is sufficient"
                 );
             }
             if !with_password {
                 println!(
-                    "{name} has no password: make a token with `quorate user token add {name}`, or \
-                     give a password with `quorate user password {name}`"
+                    "{name} has no password: create a token with `quorate user token add {name}`, \
+                     or set a password with `quorate user password {name}`"
                 );
             }
             Ok(())
@@ -44,20 +44,21 @@ pub(crate) fn user(args: &User) -> Result<(), Failure> {
         }
         User::Drop { name, target } => {
             let (_, version) = ask(target, &UserRequest::Drop { user: name.clone() })?;
-            println!("{name} is dropped, with all tokens; the configuration has version {version}");
-            // Whoever has dropped himself is not told who is left.
+            println!(
+                "dropped user {name} and all of the user's tokens (configuration version \
+                 {version})"
+            );
+            // This request fails if the caller has just dropped their own user.
             let left: Result<Vec<UserView>, _> = Client::find(target)?.get("/users");
             if left.is_ok_and(|left| left.is_empty()) {
-                println!(
-                    "there are no users any more: only the machines of the nodes themselves may connect"
-                );
+                println!("no users remain: each node now accepts only local connections");
             }
             Ok(())
         }
         User::Role { name, role, target } => {
             let role = role_of(*role);
             let (_, version) = ask(target, &UserRequest::SetRole { user: name.clone(), role })?;
-            println!("{name} has the role {role}; the configuration has version {version}");
+            println!("{name} has the role {role} (configuration version {version})");
             Ok(())
         }
         User::Password { name, password_stdin, none, target } => {
@@ -68,8 +69,8 @@ pub(crate) fn user(args: &User) -> Result<(), Failure> {
             };
             let request = UserRequest::SetPassword { user: name.clone(), password };
             let (_, version) = ask(target, &request)?;
-            let what = if *none { "no password any more" } else { "another password" };
-            println!("{name} has {what}; the configuration has version {version}");
+            let what = if *none { "password removed" } else { "password changed" };
+            println!("{what} for {name} (configuration version {version})");
             Ok(())
         }
         User::Token(token) => of_token(token),
@@ -84,10 +85,10 @@ fn of_token(args: &UserToken) -> Result<(), Failure> {
                 UserRequest::AddToken { user: user.clone(), name: name.clone(), expires_seconds };
             let (answer, _) = ask(target, &request)?;
             let (Some(token), Some(name)) = (answer.token, answer.name) else {
-                return Err(Failure::Refused("the node made no token".to_owned()));
+                return Err(Failure::Refused("the node did not return a token".to_owned()));
             };
             eprintln!(
-                "the token '{name}' of {user}, which is shown this once (drop it with \
+                "created token '{name}' for {user}; it is shown only once (revoke it with \
                  `quorate user token drop {user} {name}`):"
             );
             print(&format!("{token}\n"))
@@ -95,9 +96,7 @@ fn of_token(args: &UserToken) -> Result<(), Failure> {
         UserToken::Drop { user, name, target } => {
             let request = UserRequest::DropToken { user: user.clone(), name: name.clone() };
             let (_, version) = ask(target, &request)?;
-            println!(
-                "the token '{name}' of {user} is dropped; the configuration has version {version}"
-            );
+            println!("revoked token '{name}' of {user} (configuration version {version})");
             Ok(())
         }
     }
@@ -117,28 +116,27 @@ fn role_of(role: UserRole) -> Role {
     }
 }
 
-/// The first line of standard input.
+/// Reads a password from the first line of standard input.
 fn from_stdin() -> Result<Password, Failure> {
     let mut line = String::new();
     io::stdin()
         .lock()
         .read_line(&mut line)
-        .map_err(|error| Failure::Usage(format!("standard input: {error}")))?;
+        .map_err(|error| Failure::Usage(format!("cannot read standard input: {error}")))?;
     let line = line.trim_end_matches(['\n', '\r']);
     if line.is_empty() {
-        let problem = "--password-stdin: there is no password in the first line of standard input";
+        let problem = "--password-stdin: the first line of standard input is empty";
         return Err(Failure::Usage(problem.to_owned()));
     }
     Ok(line.to_owned().into())
 }
 
 fn asked_twice(name: &str) -> Result<Password, Failure> {
-    let otherwise = "the new password can be asked for on a terminal only: give it with \
-                     --password-stdin";
-    let first = asked(&format!("New password of {name}: "), otherwise)?;
-    let second = asked("The same again: ", otherwise)?;
+    let otherwise = "cannot prompt for the new password without a terminal; use --password-stdin";
+    let first = asked(&format!("New password for {name}: "), otherwise)?;
+    let second = asked("Repeat the password: ", otherwise)?;
     if first != second {
-        return Err(Failure::Usage("the two are not the same: nothing was changed".to_owned()));
+        return Err(Failure::Usage("the passwords do not match; nothing was changed".to_owned()));
     }
     Ok(first.into())
 }
@@ -149,8 +147,8 @@ fn now() -> u64 {
 
 fn list(users: &[UserView], now: u64) -> String {
     if users.is_empty() {
-        return "there are no users: only the machines of the nodes themselves may connect; add one \
-                with `quorate user add NAME --role admin`\n"
+        return "no users: each node accepts only local connections; add one with `quorate user add \
+             NAME --role admin`\n"
             .to_owned();
     }
     let mut table = table(&["USER", "ROLE", "PASSWORD", "TOKENS"]);
@@ -163,7 +161,7 @@ fn list(users: &[UserView], now: u64) -> String {
     format!("{table}\n")
 }
 
-/// A token, how old it is, and how long it is good.
+/// Formats a token's name, age and expiry.
 fn told(token: &TokenView, now: u64) -> String {
     let age = span(now.saturating_sub(token.made));
     let ends = match token.expires {
@@ -171,10 +169,10 @@ fn told(token: &TokenView, now: u64) -> String {
         Some(_) if token.expired => ", expired".to_owned(),
         Some(at) => format!(", expires in {}", span(at.saturating_sub(now))),
     };
-    format!("{} (made {age} ago{ends})", token.name)
+    format!("{} (created {age} ago{ends})", token.name)
 }
 
-/// Rounded, in the largest unit that it fills.
+/// Formats a duration, rounded to the largest unit that fits.
 fn span(seconds: u64) -> String {
     let units = [(86_400, "d"), (3600, "h"), (60, "min")];
     let fits = units.iter().find(|(length, _)| seconds >= *length);
@@ -188,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_are_listed_with_what_is_known_of_their_tokens() {
+    fn user_list_shows_token_age_and_expiry() {
         let token = |name: &str, expires, expired| TokenView {
             name: name.to_owned(),
             made: 1000,
@@ -203,7 +201,9 @@ mod tests {
             token("c", Some(1001), true),
         ];
         let text = list(&[user(tokens)], 1000 + 2 * 3600);
-        for part in ["ada", "admin", "yes", "a (made 2 h ago)", "expires in 90 d", "ago, expired"] {
+        for part in
+            ["ada", "admin", "yes", "a (created 2 h ago)", "expires in 90 d", "ago, expired"]
+        {
             assert!(text.contains(part), "{part} is missing in\n{text}");
         }
         assert!(list(&[], 0).contains("quorate user add"));

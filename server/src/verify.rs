@@ -1,4 +1,4 @@
-//! `quorate verify`: whether all copies of a database are the same.
+//! The `verify` command, which checks that all copies of a database are identical.
 
 use crate::cli::Verify;
 use crate::client::Client;
@@ -6,7 +6,7 @@ use crate::databases::{named, pretty, print, table};
 use crate::exit::Failure;
 use crate::http::{Comparison, DatabaseView, VerifyBody};
 
-/// `quorate verify`.
+/// Runs `quorate verify`.
 pub(crate) fn verify(args: &Verify) -> Result<(), Failure> {
     let (database, in_name) = named(&args.database)?;
     let client = Client::find(&args.target)?;
@@ -32,7 +32,7 @@ pub(crate) fn verify(args: &Verify) -> Result<(), Failure> {
     match wrong.is_empty() {
         true => Ok(()),
         false => Err(Failure::Different(format!(
-            "not all copies are known to be equal: {}. Nothing was repaired",
+            "verification failed for {}: a copy differs or did not respond. Nothing was repaired",
             wrong.join(", ")
         ))),
     }

@@ -1,7 +1,6 @@
-//! What is told over HTTP: the node's status for people and the layout for clients.
+//! JSON types of the HTTP API: the node's status and the cluster layout.
 //!
-//! One definition for both ends: the node writes these as JSON, the command line reads them.
-//! There is no field in here that could hold a secret.
+//! The node serializes these types and the CLI deserializes them. They must never contain secrets.
 
 use std::net::SocketAddr;
 
@@ -17,44 +16,44 @@ use serde::{Deserialize, Serialize};
 use crate::copy_status::{CopyNews, news};
 use crate::gathered::{Gathered, NO_COPY};
 
-/// `/status`: all that a node knows of itself and the others.
+/// The response of `/status`: a node's view of itself and the cluster.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct StatusView {
-    /// The id of the answering node, 32 hexadecimal digits.
+    /// ID of the responding node, as 32 hexadecimal digits.
     pub(crate) node: String,
-    /// Its name.
+    /// The node's server name.
     pub(crate) name: String,
-    /// Its version of the software.
+    /// The node's software version.
     pub(crate) software: String,
-    /// Where it is in its life.
+    /// The node's lifecycle state.
     pub(crate) state: State,
-    /// Its group.
+    /// The node's group name.
     pub(crate) group: String,
-    /// Its cluster, 32 hexadecimal digits.
+    /// Cluster ID, as 32 hexadecimal digits.
     pub(crate) cluster: Option<String>,
-    /// The version of the configuration it has applied; 0: none.
+    /// Applied version of the cluster configuration; 0 if there is none.
     pub(crate) version: u64,
-    /// The id of the coordinator, as far as it knows.
+    /// ID of the coordinator, if known.
     pub(crate) coordinator: Option<String>,
-    /// The servers of the configuration, by name.
+    /// The cluster's servers, sorted by name.
     pub(crate) servers: Vec<ServerView>,
     /// The names of the databases.
     pub(crate) databases: Vec<String>,
-    /// Who decides.
+    /// The quorum of the configuration log.
     pub(crate) quorum: QuorumView,
-    /// Why nothing can be decided, if so.
+    /// Details if the quorum is lost.
     pub(crate) no_quorum: Option<NoQuorum>,
-    /// An operator has taken the answering node out; it stays while these shards need its vote.
+    /// Shards that still need this node's vote after an operator removed it.
     #[serde(default)]
     pub(crate) needed_by: Vec<String>,
-    /// Addresses whose nodes refused this one, or were refused, of late.
+    /// Peers whose handshake with this node was recently refused, by either side.
     pub(crate) refused: Vec<SocketAddr>,
     /// The discovery sources and the outcome of their latest lookups.
     #[serde(default)]
     pub(crate) discovery: Vec<SeedSource>,
     /// Why discovery keeps this node from bootstrapping a cluster, if it does.
     pub(crate) bootstrap_blocker: Option<BootstrapBlocker>,
-    /// Why the cluster would not let this node in.
+    /// The reason the cluster refused this node's join request.
     pub(crate) join_refused: Option<String>,
     /// Set while the node cannot join because the cluster it found has no quorum.
     #[serde(default)]
@@ -62,53 +61,53 @@ pub(crate) struct StatusView {
     /// The node's shell-quoted data directory, set by `quorate status` for the commands it suggests.
     #[serde(skip)]
     pub(crate) data_dir: Option<String>,
-    /// Other clusters of this group that hold databases, as this one does.
+    /// IDs of other clusters in this group that could not be merged automatically.
     pub(crate) split_with: Vec<String>,
-    /// Why databases of one server cannot be brought from, or to, one of these.
+    /// Cluster ID and reason, for each cluster in `split_with` where a database import is blocked.
     #[serde(default)]
     pub(crate) clashes: Vec<(String, String)>,
-    /// How many servers are still missing for `--expect`.
+    /// Progress towards the `--expect` server count.
     pub(crate) expect: Option<ExpectView>,
-    /// Part of the log is unreadable: the node takes no part in decisions.
+    /// Part of the log is unreadable, so the node does not vote.
     pub(crate) damaged: bool,
-    /// How often this data directory was started.
+    /// The incarnation number: how often this data directory has been started.
     pub(crate) start: Option<u64>,
-    /// The configuration log.
+    /// Position of the configuration log.
     pub(crate) log: LogView,
-    /// The copies that are not whole: what each lacks, and how far what it is sent is.
+    /// The incomplete copies, with reason and progress.
     #[serde(default)]
     pub(crate) copies: Vec<CopyNews>,
-    /// The shards that nobody can serve, for no server that is there has a copy of them.
+    /// Shards that are unavailable because no online server has a copy.
     #[serde(default)]
     pub(crate) unserved: Vec<Unserved>,
     /// Shards where no reachable copy can apply the log.
     #[serde(default)]
     pub(crate) stuck: Vec<StuckShard>,
-    /// What was dropped and refused since the start.
+    /// Protocol counters since the node started.
     pub(crate) counters: CountersView,
-    /// What an operator should do something about.
+    /// Warnings for the operator.
     pub(crate) warnings: Vec<String>,
-    /// What all servers together tell, as far as it was asked for.
+    /// The requested cluster statistics.
     #[serde(flatten, default)]
     pub(crate) gathered: Gathered,
 }
 
-/// A shard that nobody can serve.
+/// A shard with no available copy.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct Unserved {
-    /// The database.
+    /// Database name.
     pub(crate) database: String,
-    /// The shard.
+    /// Shard name.
     pub(crate) shard: String,
-    /// Why, and what to do.
+    /// The reason, with advice.
     pub(crate) why: String,
 }
 
-/// A server's recorded status, corrected by the answering node's own observation.
+/// A server's recorded status, corrected by the responding node's own observation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub(crate) enum ServerHealth {
-    /// Up, as far as the answering node knows.
+    /// Up, as far as the responding node knows.
     Online,
     /// Recorded as down.
     Away,
@@ -116,12 +115,12 @@ pub(crate) enum ServerHealth {
     Unreachable,
 }
 
-/// One server.
+/// A server in the status.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct ServerView {
-    /// 32 hexadecimal digits.
+    /// Node ID, as 32 hexadecimal digits.
     pub(crate) id: String,
-    /// Unique in the cluster.
+    /// Server name, unique in the cluster.
     pub(crate) name: String,
     /// Master or replica.
     pub(crate) role: Role,
@@ -129,61 +128,62 @@ pub(crate) struct ServerView {
     pub(crate) registration: Registration,
     /// Whether it is up.
     pub(crate) status: ServerHealth,
-    /// Where other nodes reach it.
+    /// Node-to-node address.
     pub(crate) address: SocketAddr,
-    /// Where clients reach it.
+    /// Native-protocol address.
     pub(crate) client: Option<SocketAddr>,
-    /// Where it serves HTTP.
+    /// HTTP address.
     pub(crate) http: Option<SocketAddr>,
     /// Whether it votes in the configuration log.
     pub(crate) voter: bool,
-    /// Whether it coordinates.
+    /// Whether it is the coordinator.
     pub(crate) coordinator: bool,
-    /// Whether it makes half of an even number of voters a quorum.
+    /// Whether it is the tie-breaker, with which exactly half of the voters form a quorum.
     pub(crate) tie_breaker: bool,
-    /// Whether it is the answering node.
+    /// Whether it is the responding node.
     pub(crate) answering: bool,
-    /// Milliseconds since the answering node heard from it; `None`: not since its start.
+    /// Milliseconds since the responding node last heard from it. `None` if it has not since
+    /// starting.
     pub(crate) heard_ms: Option<u64>,
-    /// Whether it was last started with an older release than the answering node has.
+    /// Whether it was last started with an older release than the responding node's.
     #[serde(default)]
     pub(crate) older_release: bool,
 }
 
-/// Who decides.
+/// The quorum of the configuration log.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct QuorumView {
-    /// How many vote.
+    /// Number of voters.
     pub(crate) voters: u32,
-    /// How many of them are needed.
+    /// Size of a majority.
     pub(crate) needed: u32,
-    /// Whether one fewer is enough if the tie-breaker is among them.
+    /// Whether one vote fewer is enough if it includes the tie-breaker.
     pub(crate) tie_breaker_counts: bool,
-    /// Whether a change of voters is under way.
+    /// Whether a joint-consensus membership change is in progress.
     pub(crate) joint: bool,
 }
 
-/// `--expect`.
+/// Progress towards the `--expect` server count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ExpectView {
-    /// How many servers are still missing.
+    /// Number of servers still missing.
     pub(crate) missing: u32,
-    /// How many are expected.
+    /// Number of servers expected.
     pub(crate) expected: u32,
 }
 
-/// The configuration log.
+/// Position of the configuration log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct LogView {
     /// The current term.
     pub(crate) term: u64,
     /// The last index.
     pub(crate) last: u64,
-    /// What is known to be committed.
+    /// The commit index.
     pub(crate) commit: u64,
 }
 
-/// What was dropped and refused since the start.
+/// Protocol counters since the node started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CountersView {
     /// Datagrams that were malformed or foreign.
@@ -192,7 +192,8 @@ pub(crate) struct CountersView {
     pub(crate) datagrams_other_group: u64,
     /// Malformed packets; their links were closed.
     pub(crate) packets_bad: u64,
-    /// Log messages of another cluster, or before the welcome.
+    /// Raft messages dropped because they were from another cluster or arrived before the node was
+    /// admitted.
     pub(crate) messages_dropped: u64,
     /// Handshakes refused.
     pub(crate) refused: u64,
@@ -214,7 +215,7 @@ impl From<Counters> for CountersView {
 }
 
 impl StatusView {
-    /// From what core says, with the warnings of the process around it.
+    /// Builds the view from core's status and the process-level `warnings`.
     pub(crate) fn new(status: &Status, warnings: Vec<String>) -> Self {
         let configuration = status.configuration.as_deref();
         let mut unserved = configuration.map(unserved).unwrap_or_default();
@@ -293,7 +294,7 @@ fn unserved(configuration: &Configuration) -> Vec<Unserved> {
         let names: Vec<String> = holders.iter().map(|node| configuration.name_of(*node)).collect();
         let names = names.join(", ");
         let none = !holders.iter().any(is_there);
-        none.then(|| format!("whoever has a copy of it is away: {names}. Start one of them"))
+        none.then(|| format!("all servers with a copy are down: {names}. Start one of them"))
     };
     let all = configuration.shards().filter_map(|shard| {
         let (database, shard_name) = (shard.database_name.to_owned(), shard.name.to_owned());
@@ -356,27 +357,27 @@ fn shards(configuration: &Configuration, layout: &Layout) -> Vec<LayoutShard> {
     configuration.shards().map(shard).collect()
 }
 
-/// `/layout`: what clients are told.
+/// The response of `/layout`: the cluster topology for clients.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct LayoutView {
-    /// The cluster, 32 hexadecimal digits.
+    /// Cluster ID, as 32 hexadecimal digits.
     pub(crate) cluster: String,
-    /// Its group.
+    /// Group name.
     pub(crate) group: String,
-    /// The version of the configuration: clients keep the highest.
+    /// Version of the cluster configuration. Clients keep the highest.
     pub(crate) version: u64,
-    /// The id of the coordinator.
+    /// ID of the coordinator.
     pub(crate) coordinator: Option<String>,
-    /// The term in which it coordinates: clients keep the coordinator of the highest.
+    /// The coordinator's term. Clients keep the coordinator with the highest term.
     pub(crate) term: u64,
-    /// The servers, by name.
+    /// The servers, sorted by name.
     pub(crate) servers: Vec<LayoutServer>,
     /// The names of the databases.
     pub(crate) databases: Vec<String>,
-    /// Who has what, by database and shard.
+    /// Owner and copies of each shard.
     #[serde(default)]
     pub(crate) shards: Vec<LayoutShard>,
-    /// The copies that are not whole.
+    /// The incomplete copies.
     #[serde(default)]
     pub(crate) copies: Vec<CopyNews>,
 }
@@ -384,13 +385,13 @@ pub(crate) struct LayoutView {
 /// One shard of the layout.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct LayoutShard {
-    /// The database.
+    /// Database name.
     pub(crate) database: String,
-    /// The shard.
+    /// Shard name.
     pub(crate) shard: String,
-    /// The name of the server that owns it, as far as the answering node knows.
+    /// Name of the owner, as far as the responding node knows.
     pub(crate) owner: Option<String>,
-    /// The term of the shard's log in which it does: clients keep the owner of the highest.
+    /// The owner's term. Clients keep the owner with the highest term.
     pub(crate) term: u64,
     /// The copies.
     pub(crate) copies: Vec<LayoutCopy>,
@@ -399,38 +400,38 @@ pub(crate) struct LayoutShard {
 /// One copy of a shard.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct LayoutCopy {
-    /// The name of the server that has it.
+    /// Name of the server that holds the copy.
     pub(crate) server: String,
-    /// `ONLINE` or another word of the configuration.
+    /// The copy's status in the cluster configuration, such as `ONLINE`.
     pub(crate) status: String,
 }
 
 /// One server of the layout.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct LayoutServer {
-    /// 32 hexadecimal digits.
+    /// Node ID, as 32 hexadecimal digits.
     pub(crate) id: String,
-    /// Unique in the cluster.
+    /// Server name, unique in the cluster.
     pub(crate) name: String,
     /// Master or replica.
     pub(crate) role: Role,
     /// Static or dynamic.
     pub(crate) registration: Registration,
-    /// There or awaited.
+    /// Online or away.
     pub(crate) status: ServerStatus,
-    /// Where other nodes reach it.
+    /// Node-to-node address.
     pub(crate) address: SocketAddr,
-    /// Where clients reach it.
+    /// Native-protocol address.
     pub(crate) client: Option<SocketAddr>,
-    /// Where it serves HTTP.
+    /// HTTP address.
     pub(crate) http: Option<SocketAddr>,
-    /// The data centres that databases list it in.
+    /// The data centres that database configurations assign it to.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) data_centers: Vec<String>,
 }
 
 impl LayoutView {
-    /// From a configuration, and what else the node tells clients.
+    /// Builds the view from the cluster configuration and the node's current layout.
     pub(crate) fn of(configuration: &Configuration, layout: &Layout) -> Self {
         let one = |(id, server): (&NodeId, &Server)| LayoutServer {
             id: id.to_string(),

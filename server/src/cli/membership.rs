@@ -37,7 +37,7 @@ pub(crate) struct Membership {
     no_auto_archive: bool,
 }
 
-/// What happens to a server that stops or becomes unreachable.
+/// How the cluster treats a server that stops or becomes unreachable.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Strategy {
     /// A stopped server remains a member and counts towards the quorum.

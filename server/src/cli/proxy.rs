@@ -1,4 +1,4 @@
-//! The command for machines of applications: `proxy`.
+//! Arguments of `quorate proxy`, which runs on application hosts.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -7,27 +7,29 @@ use clap::Args;
 
 use super::LogFormat;
 
-/// `quorate proxy`.
+/// Arguments of `quorate proxy`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
   quorate proxy --data a                           a cluster on this machine; no token needed
   quorate proxy --to quorate://db1,db2             then use http://127.0.0.1:8081/db/NAME/
-  quorate proxy --to quorate://db1,db2/demo        drivers whose URL names no database mean demo
+  quorate proxy --to quorate://db1,db2/demo        demo is the default database for drivers
   quorate proxy --to quorate://db1 --tls-ca ca.pem --token-file app.token
 
-It serves POST /db/NAME/query and /db/NAME/execute, what libSQL drivers send (/db/NAME/v1 to v3), and
-GET /layout, /events, /healthz and /readyz. When a node goes, requests go on with another one: each read
-is answered, and each write done once. What cannot be done within a request's time-out fails with 503, and
-nothing is done; 504 says that it is not known.
+The proxy serves POST /db/NAME/query and /db/NAME/execute, the libSQL API (/db/NAME/v1 to v3), and
+GET /layout, /events, /healthz and /readyz. If a node fails, requests fail over to another node and
+each write is applied exactly once. A request that times out returns 503 if it was not applied, or
+504 if its outcome is unknown.
 
-The cluster judges each request by the token that it brings. With --token the proxy lends its own to those
-that bring none: to whoever may connect, by an IP address or as localhost (a page in a browser could come by
-any other name). A user's token is good at every node; an admin token only on its node's host.
-SIGTERM or SIGINT (Ctrl-C) lets open requests finish, for 15 seconds at most.")]
+The cluster authenticates each request by its own token. With --token, requests without a token use
+the proxy's, so any client that can connect gets its permissions. Such requests must address the
+proxy by IP address or as localhost, which prevents DNS rebinding. A user token is valid on every
+node; an admin token only on its node's host.
+
+On SIGTERM or SIGINT (Ctrl-C), in-flight requests get up to 15 seconds to finish.")]
 pub(crate) struct Proxy {
-    /// The cluster, by some of its servers: `quorate://HOST[:PORT],HOST[/DB][?key=value]`; keys:
-    /// strategy, data-center, reading, tls, tls-ca
+    /// Cluster URL listing one or more servers: `quorate://HOST[:PORT],HOST[/DB][?key=value]`.
+    /// Keys: strategy, data-center, reading, tls, tls-ca
     #[arg(long, env = "QUORATE_TO", value_name = "URL", hide_env_values = true)]
     #[arg(required_unless_present = "data")]
     pub(crate) to: Option<String>,
@@ -35,32 +37,32 @@ pub(crate) struct Proxy {
     /// given, requests without one use the node's admin token
     #[arg(long, value_name = "DIR", conflicts_with = "to")]
     pub(crate) data: Option<PathBuf>,
-    /// Where to serve: IP:PORT
+    /// Listen address: IP:PORT
     #[arg(long, env = "QUORATE_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:8081")]
     pub(crate) listen: SocketAddr,
-    /// A user's token for requests that bring none. In the environment others on this machine do not
-    /// see it
+    /// User token for requests that carry none. Prefer the environment variable, which other local
+    /// users cannot see
     #[arg(long, env = "QUORATE_TOKEN", value_name = "TOKEN", hide_env_values = true)]
     pub(crate) token: Option<String>,
-    /// A file with that token
+    /// File containing the token, instead of --token
     #[arg(long, env = "QUORATE_TOKEN_FILE", value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
-    /// Lend that token also to other machines, when --listen is not a loopback address
+    /// Also use the proxy's token for remote clients, when --listen is not a loopback address
     #[arg(long)]
     pub(crate) lend_token: bool,
-    /// Speak TLS with the cluster, and trust the authorities in this file (PEM)
+    /// Connect to the cluster with TLS, trusting the CA certificates in this PEM file
     #[arg(long, env = "QUORATE_TLS_CA", value_name = "FILE")]
     pub(crate) tls_ca: Option<PathBuf>,
-    /// Speak TLS on the port: a PEM file with the certificate, and those that lead to its authority
+    /// PEM certificate chain; enables TLS on the listen address
     #[arg(long, env = "QUORATE_TLS_CERT", value_name = "FILE", requires = "tls_key")]
     pub(crate) tls_cert: Option<PathBuf>,
-    /// The PEM file with the key of that certificate
+    /// PEM private key for --tls-cert
     #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
     pub(crate) tls_key: Option<PathBuf>,
-    /// How log lines are written
+    /// Log output format
     #[arg(long, env = "QUORATE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
     pub(crate) log_format: LogFormat,
-    /// Which log lines: a level, or `target=level,...`
+    /// Log filter: a level, or `target=level,...`
     #[arg(long, env = "QUORATE_LOG", value_name = "FILTER", default_value = "info")]
     pub(crate) log: String,
 }

@@ -1,129 +1,129 @@
-//! `quorate user …`.
+//! Arguments of `quorate user`.
 
 use clap::{Subcommand, ValueEnum};
 
 use super::Target;
 
-/// `quorate user …`.
+/// Subcommands of `quorate user`.
 #[derive(Subcommand, Debug)]
 #[command(after_help = "\
-A reader sees the cluster and reads databases, a writer writes to them too, an admin does all
-else. While there is no user, only the machines of the nodes themselves may connect. The first
-user is an admin; from then on everybody needs a token or a password. On a node's own machine
-the admin.token in its data directory goes on working, so that nobody is locked out.")]
+Roles: a reader can view the cluster and query databases, a writer can also write, and an admin can
+do everything. Until a user exists, each node accepts only local connections. The first user must
+be an admin; after that, every request needs a token or password. The admin.token in a node's data
+directory always works on that node's host, so you cannot lock yourself out.")]
 pub(crate) enum User {
     /// Add a user
     #[command(after_help = "\
 Examples:
   quorate user add ada --role admin
-  quorate user add app --role writer            and then: quorate user token add app
+  quorate user add app --role writer            then run: quorate user token add app
   quorate user add bob --role reader --password-stdin < password.txt")]
     Add {
-        /// Its name: 1 to 64 letters, digits, '-', '_', '.' and '@'
+        /// User name: 1 to 64 letters, digits, '-', '_', '.' and '@'
         name: String,
-        /// What it may do
+        /// The user's role
         #[arg(long)]
         role: UserRole,
-        /// Give it the password in the first line of standard input: 8 to 1024 bytes
+        /// Read a password (8 to 1024 bytes) from the first line of standard input
         #[arg(long)]
         password_stdin: bool,
         #[command(flatten)]
         target: Target,
     },
-    /// List the users and their tokens; no secret is shown, for none is kept
+    /// List users and the names of their tokens
     List {
-        /// As JSON
+        /// Print JSON
         #[arg(long)]
         json: bool,
         #[command(flatten)]
         target: Target,
     },
-    /// Drop a user, with all its tokens
+    /// Drop a user and all of the user's tokens
     #[command(after_help = "Example:\n  quorate user drop bob")]
     Drop {
-        /// Its name
+        /// User name
         name: String,
         #[command(flatten)]
         target: Target,
     },
-    /// Let a user do more, or less
+    /// Change a user's role
     #[command(after_help = "Example:\n  quorate user role bob writer")]
     Role {
-        /// Its name
+        /// User name
         name: String,
-        /// What it may do
+        /// The new role
         role: UserRole,
         #[command(flatten)]
         target: Target,
     },
-    /// Give a user another password: it is asked for, unless it comes by standard input
+    /// Change a user's password; prompts for it unless --password-stdin is given
     #[command(after_help = "\
 Examples:
   quorate user password ada
   quorate user password ada --password-stdin < password.txt
-  quorate user password ada --none              tokens only")]
+  quorate user password ada --none              allow tokens only")]
     Password {
-        /// Its name
+        /// User name
         name: String,
-        /// Take the first line of standard input
+        /// Read the password from the first line of standard input
         #[arg(long)]
         password_stdin: bool,
-        /// No password any more
+        /// Remove the password
         #[arg(long, conflicts_with = "password_stdin")]
         none: bool,
         #[command(flatten)]
         target: Target,
     },
-    /// Make and drop tokens, by which programs are known
+    /// Create and revoke tokens for applications
     #[command(subcommand)]
     Token(UserToken),
 }
 
-/// `quorate user token …`.
+/// Subcommands of `quorate user token`.
 #[derive(Subcommand, Debug)]
 pub(crate) enum UserToken {
-    /// Make a token for a user and print it: this once, for only its hash is kept
+    /// Create a token and print it. It cannot be shown again, because only its hash is stored
     #[command(after_help = "\
 Examples:
   quorate user token add app
   quorate user token add app --name ci --expires 90d
-  QUORATE_TOKEN=$(quorate user token add app)   standard output has the token and nothing else")]
+  QUORATE_TOKEN=$(quorate user token add app)   only the token goes to standard output")]
     Add {
-        /// The user
+        /// User name
         user: String,
-        /// What the token is called [default: token-1, token-2, ...]
+        /// Token name [default: token-1, token-2, ...]
         #[arg(long)]
         name: Option<String>,
-        /// How long it is good: a number and s, m, h, d or w [default: until it is dropped]
+        /// Lifetime: a number followed by s, m, h, d or w [default: never expires]
         #[arg(long, value_name = "SPAN")]
         expires: Option<Span>,
         #[command(flatten)]
         target: Target,
     },
-    /// Drop a token: no server takes it any more
+    /// Revoke a token on all servers
     #[command(after_help = "Example:\n  quorate user token drop app ci")]
     Drop {
-        /// The user
+        /// User name
         user: String,
-        /// What the token is called
+        /// Token name
         name: String,
         #[command(flatten)]
         target: Target,
     },
 }
 
-/// What a user may do.
+/// A user's role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum UserRole {
-    /// Sees the cluster, reads databases.
+    /// Can view the cluster and query databases.
     Reader,
-    /// Writes to databases too.
+    /// Can also write to databases.
     Writer,
-    /// All else.
+    /// Can do everything.
     Admin,
 }
 
-/// A span of time, in seconds.
+/// A token lifetime in seconds, parsed from text such as `90d`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Span(pub(crate) u64);
 
@@ -140,7 +140,7 @@ impl std::str::FromStr for Span {
         parsed
             .filter(|seconds| (1..=most).contains(seconds))
             .map(Self)
-            .ok_or("give a number and s, m, h, d or w, such as 90d; at most a hundred years")
+            .ok_or("expected a number followed by s, m, h, d or w, such as 90d, up to 100 years")
     }
 }
 
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_span_is_a_number_with_its_unit() {
+    fn lifetime_parses_number_and_unit() {
         for (text, seconds) in
             [("1s", 1), ("5m", 300), ("2h", 7200), ("90d", 7_776_000), ("1w", 604_800)]
         {

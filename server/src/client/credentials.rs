@@ -1,4 +1,4 @@
-//! What a command shows a node of who runs it.
+//! Selects the credentials that a CLI command sends to a node.
 
 use std::fs;
 use std::io::{ErrorKind, IsTerminal as _};
@@ -11,17 +11,18 @@ use crate::cli::Target;
 use crate::exit::Failure;
 use crate::token;
 
-/// Where a user's password is looked for before it is asked for.
+/// Environment variable that is checked for a password before prompting.
 pub(crate) const PASSWORD: &str = "QUORATE_PASSWORD";
 
-/// What there is to show.
+/// The credentials available to a command.
 #[derive(PartialEq, Debug)]
 pub(super) enum Authorization {
-    /// This header.
+    /// The value of the `Authorization` header.
     Header(String),
-    /// Nothing.
+    /// No credentials.
     Nothing,
-    /// Nothing, for the node's own token cannot be read: which file that is, and why. Much is shown without.
+    /// The node's admin token cannot be read; holds the path and the error. Not fatal, because many
+    /// requests need no credentials.
     Unread(String),
 }
 
@@ -34,11 +35,12 @@ impl Authorization {
     }
 }
 
-/// What is shown to the node that `target` means: that of a user that is named, a token that is given, a
-/// file; or of the node's data directory, if the node is on this machine (`local`).
+/// Selects credentials in this order: `--user`, `--token`, `--token-file`, and, if the node is
+/// `local`, the admin token in its data directory.
 ///
 /// # Errors
-/// [`Failure::Usage`]: a file that cannot be read, a password that nobody can be asked for.
+/// [`Failure::Usage`] if the token file is unreadable, or a password is needed and there is no
+/// terminal.
 pub(super) fn authorization(target: &Target, local: bool) -> Result<Authorization, Failure> {
     if let Some(user) = &target.user {
         let password = password_of(user)?;
@@ -49,12 +51,12 @@ pub(super) fn authorization(target: &Target, local: bool) -> Result<Authorizatio
         return bearer("--token", token);
     }
     if let Some(file) = &target.token_file {
-        let flag = format!("the token file {}", file.display());
+        let flag = format!("token file {}", file.display());
         let text =
             fs::read_to_string(file).map_err(|error| Failure::Usage(format!("{flag}: {error}")))?;
         return bearer(&flag, text.trim());
     }
-    // The token of this machine's node is not shown to others.
+    // Never send the local node's admin token to another node.
     if !local {
         return Ok(Authorization::Nothing);
     }
@@ -66,61 +68,61 @@ pub(super) fn authorization(target: &Target, local: bool) -> Result<Authorizatio
     }
 }
 
-/// As [`authorization`], as a token alone, where there is one and `target` names no user.
+/// Like [`authorization`], but returns the bare token. `None` if there is no token or `target`
+/// names a user.
 ///
 /// # Errors
-/// As [`authorization`], and if the node's own token cannot be read.
+/// See [`authorization`]. Also fails if the node's admin token cannot be read.
 pub(crate) fn token_of(target: &Target, local: bool) -> Result<Option<String>, Failure> {
     match authorization(target, local)? {
         Authorization::Header(header) => Ok(header.strip_prefix("Bearer ").map(str::to_owned)),
         Authorization::Nothing => Ok(None),
         Authorization::Unread(why) => Err(Failure::Usage(format!(
-            "the node's own token cannot be read: {why}. Give one with QUORATE_TOKEN, --token or --token-file"
+            "cannot read the node's admin token: {why}. Pass a token with QUORATE_TOKEN, --token \
+             or --token-file"
         ))),
     }
 }
 
-/// A token goes into one line of a header.
+/// Builds a bearer header, rejecting tokens that are not valid in a header value.
 fn bearer(from: &str, token: &str) -> Result<Authorization, Failure> {
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(Failure::Usage(format!(
-            "{from}: it is no token: one is a single line of text"
+            "{from}: invalid token: expected a single line of printable ASCII without spaces"
         )));
     }
     Ok(Authorization::Header(format!("Bearer {token}")))
 }
 
-/// Asked for once a process: a command may look at a node many times.
+/// Returns the user's password. It is cached so that a command that polls prompts only once.
 fn password_of(user: &str) -> Result<&'static str, Failure> {
     static KNOWN: OnceLock<String> = OnceLock::new();
     if let Some(known) = KNOWN.get() {
         return Ok(known);
     }
     if user.contains(':') {
-        return Err(Failure::Usage(format!("--user {user}: a name has no colon")));
+        return Err(Failure::Usage(format!("--user {user}: a user name cannot contain a colon")));
     }
     let password = match std::env::var(PASSWORD) {
         Ok(password) => password,
         Err(_) => asked(
-            &format!("Password of {user}: "),
-            &format!(
-                "the password of {user} can be asked for on a terminal only: give it in {PASSWORD}"
-            ),
+            &format!("Password for {user}: "),
+            &format!("cannot prompt for the password of {user} without a terminal; set {PASSWORD}"),
         )?,
     };
     Ok(KNOWN.get_or_init(|| password))
 }
 
-/// Asks for a password without showing it; where nobody can answer, `otherwise` says what to do.
+/// Prompts for a password without echoing it.
 ///
 /// # Errors
-/// [`Failure::Usage`] where nobody can answer.
+/// [`Failure::Usage`] with the message `otherwise` if standard input is not a terminal.
 pub(crate) fn asked(question: &str, otherwise: &str) -> Result<String, Failure> {
     if !std::io::stdin().is_terminal() {
         return Err(Failure::Usage(otherwise.to_owned()));
     }
     rpassword::prompt_password(question)
-        .map_err(|error| Failure::Usage(format!("the password could not be read: {error}")))
+        .map_err(|error| Failure::Usage(format!("cannot read the password: {error}")))
 }
 
 #[cfg(test)]
@@ -128,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_token_of_this_machines_node_is_shown_to_no_other() {
+    fn admin_token_is_sent_only_to_local_node() {
         let data = tempfile::tempdir().unwrap();
         fs::write(token::path(data.path()), "own-token\n").unwrap();
         let target = Target::of(data.path());
@@ -138,15 +140,15 @@ mod tests {
     }
 
     #[test]
-    fn a_token_file_that_may_not_be_read_is_named() {
+    fn unreadable_token_file_is_named_in_error() {
         let data = tempfile::tempdir().unwrap();
         let target = Target::of(data.path());
         assert_eq!(authorization(&target, true).unwrap(), Authorization::Nothing);
-        // Whoever runs the tests may be allowed to read every file; a directory is none.
+        // Use a directory, because root can read a file regardless of its permissions.
         let file = token::path(data.path());
         fs::create_dir(&file).unwrap();
         let Authorization::Unread(said) = authorization(&target, true).unwrap() else {
-            panic!("it was read")
+            panic!("the token file was readable")
         };
         assert!(said.contains(file.to_str().unwrap()) && said.contains("directory"), "{said}");
         assert!(token_of(&target, true).is_err());
@@ -154,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_given_by_hand_wins_over_what_is_found() {
+    fn explicit_credentials_override_admin_token() {
         let data = tempfile::tempdir().unwrap();
         fs::write(token::path(data.path()), "own-token").unwrap();
         let file = data.path().join("other");

@@ -16,8 +16,8 @@ pub(crate) fn local_node_options(data: &Path) -> Result<Options, Failure> {
     let shown = data.display();
     let Some(listening) = present.client else {
         return Err(Failure::NoNode(format!(
-            "the node on {shown} (process {}) was started with --client off: start it with a port for \
-             clients, or name another node by its URL, quorate://HOST:PORT/DATABASE",
+            "the node on {shown} (process {}) was started with --client off: restart it with a \
+             client port, or connect to another node by URL, quorate://HOST:PORT/DATABASE",
             present.pid
         )));
     };

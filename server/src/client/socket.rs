@@ -1,8 +1,8 @@
-//! The connections of commands to nodes.
+//! TCP transport for the CLI's HTTP client.
 //!
-//! A transfer may take hours, and a node may have to prepare for long what it sends: no time is set for that.
-//! What ends a wait is that the other machine's system does not answer any more, and only the socket knows.
-//! It is also known here alone whether a failure came before anything of a request was sent.
+//! Transfers can take hours and a node may need a long time to prepare one, so they have no overall
+//! timeout. TCP keepalive detects a dead peer instead. The transport also records whether the
+//! connection was established, so that callers know whether a failed request may have been sent.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
@@ -18,15 +18,16 @@ use ureq::unversioned::transport::{
 };
 use ureq::{Agent, Error, Timeout};
 
-/// A machine that has acknowledged nothing for so long is gone.
+/// `TCP_USER_TIMEOUT`: the connection fails if the peer acknowledges nothing for this long.
 #[cfg(target_os = "linux")]
 const GONE: Duration = Duration::from_secs(60);
-/// While nothing is on its way it is asked this often whether it is there.
+/// Interval between keepalive probes on an idle connection.
 const ASK: Duration = Duration::from_secs(10);
-/// A node that has begun to answer does not fall silent for so long, unless it hangs.
+/// Maximum gap between reads once a response has started. Detects a hung node.
 const SILENT: Duration = Duration::from_secs(60);
 
-/// Whether the connection for the last request came about, TLS included. If not, nothing was sent.
+/// Whether the last request's connection was established, including the TLS handshake. If not,
+/// nothing was sent.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Connected(Arc<AtomicBool>);
 
@@ -36,7 +37,7 @@ impl Connected {
     }
 }
 
-/// An agent whose connections are those of this module.
+/// Builds an agent that uses this transport.
 pub(super) fn agent(config: Config) -> (Agent, Connected) {
     let connected = Connected::default();
     let connector =
@@ -44,7 +45,7 @@ pub(super) fn agent(config: Config) -> (Agent, Connected) {
     (Agent::with_parts(config, connector, DefaultResolver::default()), connected)
 }
 
-/// The last in the chain: it is reached when all others have succeeded.
+/// Last connector in the chain, so it runs only if all others succeeded.
 impl<In: Transport> Connector<In> for Connected {
     type Out = In;
 
@@ -54,7 +55,7 @@ impl<In: Transport> Connector<In> for Connected {
     }
 }
 
-/// The first in the chain.
+/// First connector in the chain: opens the TCP connection.
 #[derive(Debug)]
 struct Dialer(Connected);
 
@@ -74,7 +75,7 @@ impl Connector for Dialer {
     }
 }
 
-/// Tries one address of the host after the other; all together may take as long as one.
+/// Tries each address of the host in turn, splitting the connect timeout evenly between them.
 fn dial(to: &ConnectionDetails) -> Result<TcpStream, Error> {
     let mut failed = Error::HostNotFound;
     let each = to.timeout.not_zero().map(|all| *all / u32::try_from(to.addrs.len()).unwrap_or(1));
@@ -94,12 +95,11 @@ fn dial(to: &ConnectionDetails) -> Result<TcpStream, Error> {
     Err(failed)
 }
 
-/// A connection.
 #[derive(Debug)]
 struct Socket {
     stream: TcpStream,
     buffers: LazyBuffers,
-    /// Something of the answer to the last request has come.
+    /// Part of the response to the last request has arrived.
     answering: bool,
 }
 
@@ -131,7 +131,7 @@ impl Transport for Socket {
     }
 
     fn is_open(&mut self) -> bool {
-        // Nothing has been asked for: whatever there is to read is its end.
+        // No request is outstanding, so a readable socket means that the peer closed it.
         let silent = |stream: &TcpStream| {
             stream.set_nonblocking(true)?;
             let peeked = stream.peek(&mut [0]);
@@ -142,7 +142,7 @@ impl Transport for Socket {
     }
 }
 
-/// What is left of the time that was set, if one was.
+/// Returns the time remaining, or `None` if there is no timeout.
 fn left(timeout: NextTimeout) -> Result<Option<Duration>, Error> {
     match timeout.after.is_zero() {
         true => Err(Error::Timeout(timeout.reason)),
@@ -150,7 +150,8 @@ fn left(timeout: NextTimeout) -> Result<Option<Duration>, Error> {
     }
 }
 
-/// The system says "would block" when the time that was set is over, and "timed out" of a machine that is gone.
+/// Maps an expired socket timeout (`WouldBlock`) to a request timeout. `TimedOut` means that the
+/// peer is dead and remains an I/O error.
 fn in_time(error: io::Error, timeout: NextTimeout) -> Error {
     match error.kind() {
         ErrorKind::WouldBlock => Error::Timeout(timeout.reason),

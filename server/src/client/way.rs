@@ -1,4 +1,4 @@
-//! The way to a node: its address, and whether and whom to trust on it.
+//! Resolves a node's HTTP endpoint and the TLS settings for connecting to it.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
@@ -14,33 +14,33 @@ use crate::exit::Failure;
 use crate::http::certificates;
 use crate::presence::{self, Presence};
 
-/// How the verifier names a certificate that may sign others, where one of a node is expected.
+/// The verifier's error name for a CA certificate presented as a server certificate.
 const AUTHORITY_ITSELF: &str = "CaUsedAsEndEntity";
 
-/// Where a node is.
+/// A node's HTTP endpoint.
 pub(super) struct Way {
-    /// `http://` or `https://` and the address.
+    /// Base URL, including the scheme.
     pub(super) url: String,
-    /// For messages: how the user named it.
+    /// The address or data directory as the user specified it, for messages.
     pub(super) at: String,
-    /// It is the one that runs on the data directory.
+    /// The endpoint belongs to the node running on the `--data` directory.
     pub(super) local: bool,
-    /// It was found in its data directory.
+    /// The address was read from the data directory.
     found: bool,
 }
 
 impl Way {
-    /// To an address that was given.
+    /// The endpoint for an explicit `--http` address.
     ///
     /// # Errors
-    /// [`Failure::Usage`] if TLS is asked for and excluded at once.
+    /// [`Failure::Usage`] if an `http://` address is combined with TLS flags.
     pub(super) fn to(address: &str, target: &Target) -> Result<Self, Failure> {
         let tls = target.tls || target.tls_ca.is_some();
         let url = address.trim_end_matches('/');
         let url = match url.split_once("://") {
             Some(("http", _)) if tls => {
                 return Err(Failure::Usage(format!(
-                    "--http {address} is without TLS, --tls and --tls-ca are with it: write https://"
+                    "--http {address} conflicts with --tls and --tls-ca: use https://"
                 )));
             }
             Some(_) => url.to_owned(),
@@ -49,10 +49,10 @@ impl Way {
         };
         let uri = url.parse::<Uri>().ok();
         let port = uri.as_ref().and_then(Uri::port_u16);
-        // Somebody else on this machine may listen where the node does not.
+        // Check the port: another local process could listen on it to capture the admin token.
         let is_its_own = || match running(&target.data) {
             Ok(present) => present.http.is_some_and(|http| Some(http.port()) == port),
-            // Whoever may not look there is told so.
+            // Treat an unreadable directory as local, so that the permission error is reported.
             Err(_) => std::fs::read_dir(&target.data)
                 .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied),
         };
@@ -61,17 +61,17 @@ impl Way {
         Ok(Self { url, at: address.to_owned(), local, found: false })
     }
 
-    /// To the node that runs on a data directory.
+    /// The endpoint of the node running on `data`.
     ///
     /// # Errors
-    /// [`Failure::NoNode`].
+    /// [`Failure::NoNode`] if the node is not running or does not serve HTTP.
     pub(super) fn in_directory(data: &Path) -> Result<Self, Failure> {
         let shown = data.display();
         let present = running(data)?;
         let Some(http) = present.http else {
             return Err(Failure::NoNode(format!(
-                "the node on {shown} (process {}) was started with --http off: it can only be \
-                 signalled (SIGTERM leaves in good order)",
+                "the node on {shown} (process {}) was started with --http off and accepts only \
+                 signals (SIGTERM shuts it down gracefully)",
                 present.pid
             )));
         };
@@ -80,10 +80,10 @@ impl Way {
         Ok(Self { url, at: shown.to_string(), local: true, found: true })
     }
 
-    /// Whom to trust.
+    /// Builds the TLS configuration.
     ///
     /// # Errors
-    /// [`Failure::Usage`] if --tls-ca cannot be read.
+    /// [`Failure::Usage`] if the `--tls-ca` file cannot be read.
     pub(super) fn tls(&self, target: &Target) -> Result<TlsConfig, Failure> {
         let config = TlsConfig::builder()
             .unversioned_rustls_crypto_provider(Arc::new(ring::default_provider()));
@@ -96,27 +96,28 @@ impl Way {
                 read.iter().map(|der| Certificate::from_der(der).to_owned()).collect();
             return Ok(config.root_certs(RootCerts::new_with_certs(&roots)).build());
         }
-        // What its data directory says of a node is trusted, its address too, which is this machine's
-        // own: nothing comes between, and the certificate need not name that address.
+        // An address read from the data directory is trusted and belongs to this host, so the
+        // traffic cannot be intercepted. Skip verification, because the certificate need not cover
+        // that address.
         let own = self.found && self.local;
         Ok(config.root_certs(RootCerts::PlatformVerifier).disable_verification(own).build())
     }
 }
 
-/// What the node that runs on a data directory says of itself there.
+/// Reads the process information that a running node publishes in its data directory.
 ///
 /// # Errors
-/// [`Failure::NoNode`]: none does.
+/// [`Failure::NoNode`] if no node is running on `data`.
 pub(crate) fn running(data: &Path) -> Result<Presence, Failure> {
     let shown = data.display();
     if !data.is_dir() {
         return Err(Failure::NoNode(format!(
-            "there is no data directory {shown}: name the node's own with --data DIR, or its \
-             address with --http http://HOST:PORT"
+            "data directory {shown} does not exist: specify the node with --data DIR or --http \
+             http://HOST:PORT"
         )));
     }
     let present = Presence::read(data).map_err(|error| {
-        Failure::NoNode(format!("{} cannot be read: {error}", presence::path(data).display()))
+        Failure::NoNode(format!("cannot read {}: {error}", presence::path(data).display()))
     })?;
     let Some(present) = present else {
         return Err(Failure::NoNode(format!(
@@ -125,15 +126,15 @@ pub(crate) fn running(data: &Path) -> Result<Presence, Failure> {
     };
     if !present.is_running(data) {
         return Err(Failure::NoNode(format!(
-            "no node is running on {shown}: its last process, {}, ended without taking leave. \
-             Start it again with `quorate start --data {shown}`",
+            "no node is running on {shown}: its last process, {}, exited without a graceful \
+             shutdown. Restart it with `quorate start --data {shown}`",
             present.pid
         )));
     }
     Ok(present)
 }
 
-/// A node that listens everywhere is reached on the loopback address.
+/// Returns the address to connect to for a listen address: a wildcard maps to loopback.
 pub(crate) fn reached(listening: SocketAddr) -> SocketAddr {
     let loopback: IpAddr = match listening.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => std::net::Ipv4Addr::LOCALHOST.into(),
@@ -148,13 +149,13 @@ fn is_here(host: &str) -> bool {
     host == "localhost" || ip.is_ok_and(|ip| ip.to_canonical().is_loopback())
 }
 
-/// What is wrong with TLS on the way, if that is what is wrong.
+/// Explains `error` if it is a TLS error; returns `None` otherwise.
 pub(super) fn insecure(at: &str, url: &str, error: &ureq::Error) -> Option<Failure> {
     let problem = match error {
         ureq::Error::Io(error) => error.get_ref()?.downcast_ref::<rustls::Error>()?,
         ureq::Error::Rustls(error) => error,
         ureq::Error::Tls(problem) => {
-            return Some(Failure::Usage(format!("TLS with {at}: {problem}")));
+            return Some(Failure::Usage(format!("TLS error connecting to {at}: {problem}")));
         }
         _ => return None,
     };
@@ -162,32 +163,39 @@ pub(super) fn insecure(at: &str, url: &str, error: &ureq::Error) -> Option<Failu
     let said = match problem {
         rustls::Error::InvalidMessage(_) => {
             return Some(Failure::Usage(format!(
-                "the node at {at} does not speak TLS: write http://, without --tls and --tls-ca, or \
+                "the node at {at} does not use TLS: use http:// without --tls and --tls-ca, or \
                  start the node with --tls-cert and --tls-key"
             )));
         }
         rustls::Error::InvalidCertificate(wrong) => match wrong {
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-                format!("has expired; renew it on the node's machine ({problem})")
+                format!("has expired; renew it on the node's host ({problem})")
             }
             CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-                format!("is not valid yet; compare the clocks ({problem})")
+                format!("is not valid yet; check the clocks of both hosts ({problem})")
             }
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-                format!("is not for {host}; use a name that it is for ({problem})")
+                format!(
+                    "is not valid for {host}; connect using a name in the certificate ({problem})"
+                )
             }
             CertificateError::UnknownIssuer => {
-                "is of an authority that is not trusted here; give that with --tls-ca".to_owned()
+                "was issued by a CA that is not trusted; pass the CA certificate with --tls-ca"
+                    .to_owned()
             }
-            // What `openssl req -x509` makes, unless it is told otherwise.
+            // `openssl req -x509` creates a CA certificate by default.
             CertificateError::Other(other) if format!("{other:?}").contains(AUTHORITY_ITSELF) => {
-                "is that of an authority, and not of a node: make one that is none, with \
+                "is a CA certificate, not a server certificate; create one with \
                  basicConstraints=CA:FALSE"
                     .to_owned()
             }
             _ => format!("cannot be trusted: {problem}"),
         },
-        _ => return Some(Failure::Refused(format!("TLS with the node at {at} failed: {problem}"))),
+        _ => {
+            return Some(Failure::Refused(format!(
+                "TLS connection to the node at {at} failed: {problem}"
+            )));
+        }
     };
     Some(Failure::NotAllowed(format!("nothing was sent to {at}: the node's certificate {said}")))
 }
@@ -209,10 +217,10 @@ mod tests {
     }
 
     #[test]
-    fn an_address_says_whether_it_is_tls_and_whether_it_is_here() {
+    fn address_determines_scheme_and_locality() {
         let way =
             |address: &str, tls| Way::to(address, &target(tls)).map(|way| (way.url, way.local));
-        // Whoever listens there is not the node of that directory.
+        // No node runs on the data directory, so none of these endpoints is local.
         let is = |url: &str| Some((url.to_owned(), false));
         assert_eq!(way("127.0.0.1:1", false).ok(), is("http://127.0.0.1:1"));
         assert_eq!(way("db1:1", true).ok(), is("https://db1:1"));
@@ -223,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_listens_everywhere_is_reached_on_the_loopback_address() {
+    fn wildcard_address_maps_to_loopback() {
         for (listening, expected) in [
             ("0.0.0.0:1", "127.0.0.1:1"),
             ("[::]:1", "[::1]:1"),

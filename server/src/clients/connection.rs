@@ -1,4 +1,4 @@
-//! One client: its requests, their answers, and the layout whenever it is another one.
+//! Serves one native-protocol connection: handshake, requests, responses and layout updates.
 
 use std::time::Duration;
 
@@ -18,52 +18,53 @@ use tokio::time::Instant;
 
 use super::layouts::{Layouts, Told};
 use super::{END_MAX_WAIT, HELLO_MAX_WAIT};
-use crate::http::{App, Peer, UNREAD_MAX_WAIT, Who, client_let_in, client_rights};
+use crate::http::{App, Peer, UNREAD_MAX_WAIT, Who, authenticate_client, client_rights};
 
 #[cfg(test)]
 mod tests;
 
-/// Bytes on their way to a client beyond which nothing more is taken from it.
+/// Backpressure threshold: no requests are read while more than this many bytes wait to be sent.
 const UNREAD_BYTES_MAX: usize = 1024 * 1024;
-/// A client with more than so much on its way to it, that has taken nothing for [`UNREAD_END`], is let go, with
-/// twice as much after half of that: it would cost others their memory. So is one with [`UNREAD_TIMES_MAX`] times
-/// as much, however fast it reads.
+/// Bounds the memory that a slow client can hold. With N times this many bytes unsent, the client
+/// is disconnected once it has read nothing for [`UNREAD_END`] / N. At N = [`UNREAD_TIMES_MAX`] it
+/// is disconnected however fast it reads.
 const UNREAD_BYTES_END: usize = 32 * 1024 * 1024;
 const UNREAD_END: Duration = Duration::from_secs(1);
 const UNREAD_TIMES_MAX: usize = 8;
-/// From whom nothing is heard for so long: clients ask every half second whether the node is there. Part of a
-/// long request counts.
+/// A client that sends nothing for this long is disconnected. Clients ping every 500 ms, and part
+/// of a long request counts as activity.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// Whether a client still may be here is looked at so often; also at each layout.
+/// Interval between timeout and authorization checks. Authorization is also checked on every layout
+/// change.
 const LOOK: Duration = Duration::from_secs(10);
 
-/// What is said to who speaks HTTP.
+/// Response to a client that sends HTTP to this port.
 const NOT_HTTP: &[u8] =
     b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
-    this port speaks Quorate's own protocol for clients; HTTP is on another (usually 2480)\n";
+    this port serves Quorate's native client protocol; use the HTTP port (usually 2480)\n";
 
-/// Why a client is not served any more.
+/// The reason a client connection was closed.
 #[derive(Debug, Error)]
 pub(super) enum Served {
-    #[error("no TLS came about with a client: {0}")]
+    #[error("TLS handshake failed: {0}")]
     NoTls(String),
-    #[error("a client did not say hello in time")]
+    #[error("client handshake timed out")]
     NoHello,
-    #[error("a client said hello otherwise than Quorate's clients of this version do")]
+    #[error("client uses an incompatible protocol version")]
     OtherHello,
-    #[error("a client's connection has failed: {0}")]
+    #[error("client connection failed: {0}")]
     Wire(#[from] WireError),
-    #[error("a client does not keep to the protocol: {0}")]
+    #[error("client protocol violation: {0}")]
     Protocol(#[from] NumberInUse),
-    #[error("a client's connection has failed: {0}")]
+    #[error("client connection failed: {0}")]
     Io(#[from] std::io::Error),
-    #[error("a client does not take what it is sent")]
+    #[error("client is not reading its responses")]
     Unread,
-    #[error("nothing was heard from a client")]
+    #[error("client idle timeout")]
     Silent,
 }
 
-/// Serves a client until it goes, or the node ends.
+/// Serves a client until it disconnects or the node shuts down.
 pub(super) async fn serve(
     app: App,
     stream: impl AsyncRead + AsyncWrite,
@@ -79,17 +80,17 @@ pub(super) async fn serve(
         None => return Ok(()),
         Some(Ok(hello)) if hello.magic == MAGIC => hello,
         Some(Ok(_)) | Some(Err(WireError::Unreadable)) => {
-            refuse(&mut writer, "the client speaks another version of the protocol", true).await?;
+            refuse(&mut writer, "the client uses an incompatible protocol version", true).await?;
             return Err(Served::OtherHello);
         }
         Some(Err(error @ WireError::TooLong)) => {
-            // Letters where the length should be: somebody's HTTP.
+            // The length prefix is probably the start of an HTTP request.
             in_time(writer.write_all(NOT_HTTP)).await?;
             return Err(error.into());
         }
         Some(Err(error)) => return Err(error.into()),
     };
-    let who = match client_let_in(&app, peer, hello.token.as_deref()) {
+    let who = match authenticate_client(&app, peer, hello.token.as_deref()) {
         Ok(who) => who,
         Err((reason, final_)) => return Ok(refuse(&mut writer, &reason, final_).await?),
     };
@@ -124,7 +125,7 @@ async fn refuse(
     in_time(said).await
 }
 
-/// The last that is sent to a client. One that takes nothing is not waited for.
+/// Runs the final write to a client, giving up after a timeout if the client does not read.
 async fn in_time(said: impl Future<Output = std::io::Result<()>>) -> std::io::Result<()> {
     tokio::time::timeout(END_MAX_WAIT, said).await.unwrap_or(Ok(()))
 }
@@ -134,17 +135,17 @@ struct Conversation {
     who: Who,
     layouts: Layouts,
     service: Service,
-    /// On its way to the client.
+    /// Bytes waiting to be written to the client.
     out: BytesMut,
-    /// The end of what has gone out may not have: see [`wire::write`].
+    /// Written bytes may still be buffered in the writer; see [`wire::write`].
     kept: bool,
-    /// What it was sent last of the cluster.
+    /// The layout last sent to the client.
     sent: Told,
-    /// When something came from it last.
+    /// When data last arrived from the client.
     heard: Instant,
-    /// So many bytes of its next message had come when that was last looked at.
+    /// Bytes of the next message that had arrived at the last check.
     part: usize,
-    /// When it took something last, or had taken all.
+    /// When a write last made progress, or there was nothing to write.
     taken: Instant,
 }
 
@@ -159,7 +160,7 @@ impl Conversation {
         let mut look = tokio::time::interval(LOOK);
         let mut ending = None;
         loop {
-            // The layout goes out when nothing else does: who is slow is skipped to the newest.
+            // Send the layout only when the buffer is empty, so a slow client skips to the latest.
             if self.out.is_empty() {
                 if !self.kept {
                     self.taken = Instant::now();
@@ -212,7 +213,7 @@ impl Conversation {
                     }
                 }
                 changed = self.layouts.changed(), if self.out.is_empty() && ending.is_none() => {
-                    // Nobody tells of changes any more: the node has ended.
+                    // The sender is dropped when the node stops.
                     if changed.is_err() {
                         ending = Some(Instant::now() + END_MAX_WAIT);
                     }
@@ -247,19 +248,20 @@ impl Conversation {
         }
     }
 
-    /// Whether anything is taken from the client: not while too much is on its way to it.
+    /// Whether to read more requests. False while too many bytes are unsent.
     fn listens(&self) -> bool {
         self.out.len() <= UNREAD_BYTES_MAX
     }
 
-    /// Whether a client that takes less than it asks for is let go.
+    /// Whether the client is so far behind that it must be disconnected; see [`UNREAD_BYTES_END`].
     fn is_far_behind(&self) -> bool {
         let waits = self.out.len() / UNREAD_BYTES_END;
         let patience = UNREAD_END.checked_div(u32::try_from(waits).unwrap_or(u32::MAX));
         waits >= UNREAD_TIMES_MAX || patience.is_some_and(|max| self.taken.elapsed() >= max)
     }
 
-    /// Whether the client takes what it is sent, and is there: so many bytes of its next message have come.
+    /// Enforces the write and idle timeouts. `part` is the number of bytes received of the next
+    /// message.
     fn is_in_order(&mut self, part: usize) -> Result<(), Served> {
         let owed = self.kept || !self.out.is_empty();
         if owed && self.taken.elapsed() >= UNREAD_MAX_WAIT {
@@ -275,12 +277,13 @@ impl Conversation {
         Ok(())
     }
 
-    /// Whether who was let in still is: a token may have been dropped, or have expired.
+    /// Returns whether the client is still authorized, and notifies it if not. Its token may have
+    /// been revoked or have expired.
     async fn is_let_in(&self, writer: &mut (impl AsyncWrite + Unpin)) -> std::io::Result<bool> {
         if client_rights(&self.app, &self.who).is_some() {
             return Ok(true);
         }
-        let reason = "the user, or the token, that let this client in is not there any more";
+        let reason = "this connection's user or token is no longer valid";
         if self.out.is_empty() {
             refuse(writer, reason, true).await?;
         }

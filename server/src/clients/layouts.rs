@@ -1,4 +1,4 @@
-//! What clients are told of the cluster and of copies: made once for all of them, at each change.
+//! Encodes the cluster layout and copy status once per change, for all native-protocol clients.
 
 use bytes::{Bytes, BytesMut};
 use quorate_core::client::{Layout, ToClient};
@@ -6,24 +6,24 @@ use quorate_io::client::wire;
 use quorate_io::runtime::{Handle, Layout as Known};
 use tokio::sync::watch;
 
-/// The newest, as frames. Who is slow sees the newest only.
+/// The latest layout and copy status, as encoded frames.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Told {
-    /// The layout; empty: the node is in no cluster yet.
+    /// The layout. Empty until the node has joined a cluster.
     pub(super) layout: Bytes,
-    /// The copies that are not whole; empty: it was never otherwise than that all are.
+    /// The incomplete copies. Empty if there has never been one.
     pub(super) copies: Bytes,
 }
 
-/// What is told, as it changes.
+/// Receives the latest frames. A slow receiver skips intermediate values.
 pub(super) type Layouts = watch::Receiver<Told>;
 
-/// Follows what the node knows, until it ends.
-/// If the port is `on_loopback`, every client is local and is also told other loopback ports.
+/// Spawns a task that publishes layout changes until the node stops. If the port is `on_loopback`,
+/// every client is local and also receives the loopback ports of other servers.
 pub(super) fn follow(handle: Handle, on_loopback: bool) -> Layouts {
     let (tell, layouts) = watch::channel(Told::default());
     tokio::spawn(handle.follow(move |known| {
-        // Before it is told: whoever reads what was told last does not wait for this.
+        // Encode outside `send_if_modified`, so that readers do not wait on its lock.
         let never = tell.borrow().copies.is_empty();
         let next = Told { layout: layout(known, on_loopback), copies: copies(known, never) };
         tell.send_if_modified(|told| {
@@ -51,7 +51,8 @@ fn layout(known: &Known, on_loopback: bool) -> Bytes {
     frame.freeze()
 }
 
-/// That all are whole is told only to those who may have been told otherwise: not if it `never` was.
+/// Encodes the incomplete copies. If `never` is set, no list has been sent yet, so an empty one is
+/// omitted.
 fn copies(known: &Known, never: bool) -> Bytes {
     if known.copies.is_empty() && never {
         return Bytes::new();

@@ -1,11 +1,7 @@
-//! The port for clients: Quorate's own protocol, with the layout pushed to every client of it.
+//! The client port, which serves Quorate's native protocol and pushes layout changes to every
+//! client.
 //!
-//! ```text
-//! layouts      what clients are told of the cluster: made once for all of them, at each change
-//! connection   one client: its requests, their answers, the layout
-//! ```
-//!
-//! What a message asks of the node, and who may, is decided by `quorate_core::client::Service`.
+//! `quorate_core::client::Service` interprets and authorizes the messages.
 
 mod connection;
 mod layouts;
@@ -21,14 +17,14 @@ use crate::http::{App, Peer, accept};
 use crate::listening::Listening;
 use connection::Served;
 
-/// How many clients are served at once; more wait in the system's queue.
+/// Maximum number of concurrent clients. Further connections wait in the listen backlog.
 const CLIENTS_MAX: u32 = 4096;
-/// How long a client may take to agree on keys, and to say hello.
+/// Timeout for the TLS handshake, and separately for the hello message.
 const HELLO_MAX_WAIT: Duration = Duration::from_secs(10);
-/// How long answers on their way may take once the node has ended.
+/// Time allowed for in-flight responses after the node stops.
 const END_MAX_WAIT: Duration = Duration::from_secs(1);
 
-/// Serves until `ended`, and then until what was asked is answered, a second at most.
+/// Serves clients until `ended` is set, then drains in-flight requests for up to one second.
 pub(crate) async fn serve(
     listening: Listening,
     app: App,
@@ -60,6 +56,6 @@ async fn client(
         },
     };
     if let Err(why) = served {
-        tracing::debug!(client = %from, "{why}");
+        tracing::debug!(client = %from, reason = %why, "client connection closed");
     }
 }

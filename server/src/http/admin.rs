@@ -1,4 +1,4 @@
-//! What changes servers, and ends the node: for admins.
+//! Admin routes that change servers, merge clusters and stop the node.
 
 use axum::Json;
 use axum::extract::State;
@@ -15,63 +15,63 @@ use super::{App, barrier};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ChangeRequest {
-    /// The server's name or id.
+    /// Server name or ID.
     pub(crate) server: String,
-    /// What to do with it.
+    /// The action to perform.
     pub(crate) todo: ToDo,
 }
 
-/// What can be done with a server.
+/// An action on a server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum ToDo {
-    /// Take it out of the configuration.
+    /// Remove it from the cluster.
     Remove,
     /// Make it a master.
     SetMaster,
     /// Make it a replica.
     SetReplica,
-    /// Await it when it is gone.
+    /// Keep it as a member while it is down.
     SetStatic,
-    /// Remove it when it is gone.
+    /// Remove it when it goes down.
     SetDynamic,
 }
 
-/// What came of it. Answered with 200, whatever the outcome: the outcome is the answer.
+/// The outcome of a configuration change. Always sent with status 200.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "outcome", rename_all = "kebab-case")]
 pub(crate) enum ChangeAnswer {
     /// Committed.
     Done {
-        /// The version of the configuration now.
+        /// The new version of the cluster configuration.
         version: u64,
         /// Reachable servers on which the result was not yet usable when the wait timed out.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         pending: Vec<String>,
     },
-    /// The cluster refused.
+    /// The change was rejected.
     Refused {
-        /// Why, and what to do.
+        /// The error message.
         error: String,
     },
-    /// Nobody can decide.
+    /// No quorum is available. Nothing was changed.
     NoQuorum {
-        /// Who is missing.
+        /// The error message, which names the missing servers.
         error: String,
     },
-    /// It may have been done.
+    /// The change may or may not have been committed.
     OutcomeUnknown {
-        /// What to do.
+        /// The error message.
         error: String,
     },
 }
 
-/// The answer of `/admin/stop`.
+/// The response of `/admin/stop`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct StopAnswer {
-    /// Whether the others were told, and could take over in good order.
+    /// Whether the cluster recorded a graceful departure.
     pub(crate) in_good_order: bool,
-    /// Why the node ended.
+    /// Why the node stopped.
     pub(crate) reason: String,
 }
 
@@ -79,7 +79,7 @@ pub(super) async fn change(
     State(app): State<App>,
     Given(ChangeRequest { server, todo }): Given<ChangeRequest>,
 ) -> Response {
-    tracing::info!(server, ?todo, "an operator asks for a change");
+    tracing::info!(server, ?todo, "server change requested");
     let command = match todo {
         ToDo::Remove => Command::RemoveServer { server },
         ToDo::SetMaster => Command::SetRole { server, role: Role::Master },
@@ -116,7 +116,7 @@ pub(super) async fn archives(State(app): State<App>) -> Response {
     Json(app.archives.borrow().clone()).into_response()
 }
 
-/// What became of a command.
+/// Converts the node's reply to a command into a response body.
 pub(super) fn answer(reply: Reply) -> ChangeAnswer {
     match reply {
         Reply::Done { version } => ChangeAnswer::Done { version: version.0, pending: Vec::new() },
@@ -128,17 +128,19 @@ pub(super) fn answer(reply: Reply) -> ChangeAnswer {
         }
         Reply::Failed(error) => ChangeAnswer::Refused { error: error.to_string() },
         Reply::Syncing { .. } | Reply::Measured { .. } | Reply::Barrier { .. } => {
-            ChangeAnswer::OutcomeUnknown { error: "the answer is to another question".to_owned() }
+            ChangeAnswer::OutcomeUnknown {
+                error: "internal error: unexpected reply type".to_owned(),
+            }
         }
     }
 }
 
 pub(super) async fn stop(State(app): State<App>) -> Response {
-    tracing::info!("an operator asks this node to stop");
-    // The node ends after its answer, or without one: what counts is how it ended.
+    tracing::info!("shutdown requested over HTTP");
+    // The node may stop before it replies, so use the stop reason instead of the reply.
     let _ = app.handle.command(Command::Stop).await;
     let reason = app.handle.stopped().await;
     let in_good_order = matches!(reason, Some(StopReason::Left));
-    let reason = reason.map_or_else(|| "the process has ended".to_owned(), |r| r.to_string());
+    let reason = reason.map_or_else(|| "the process has exited".to_owned(), |r| r.to_string());
     Json(StopAnswer { in_good_order, reason }).into_response()
 }

@@ -1,5 +1,4 @@
-//! Whom SQL is put to: the node of this process, or a cluster through a client of it. What is above asks
-//! the same of both.
+//! A common interface for running SQL on the local node or, in the proxy, on a remote cluster.
 
 use quorate_core::NodeId;
 use quorate_core::node::SqlRequest;
@@ -10,45 +9,45 @@ use thiserror::Error;
 use super::App;
 use super::proxy::Caller;
 
-/// Whom SQL is put to.
+/// The destination of SQL requests.
 #[derive(Clone)]
 pub(super) enum Backend {
-    /// The node of this process.
+    /// The node in this process.
     Node(App),
-    /// A cluster, for somebody whom it judges itself.
+    /// A remote cluster, which authorizes the caller itself.
     Cluster(Caller),
 }
 
-/// What came of a request.
+/// The response to an SQL request.
 pub(super) struct Answer {
     /// Never [`Reply::Failed`].
     pub(super) result: Result<Reply, Undone>,
-    /// The shard that was asked, if that is known.
+    /// The shard that handled the request, if known.
     pub(super) of: Option<ShardId>,
 }
 
-/// Why something was not done, or not certainly.
+/// The reason an SQL request failed or has an unknown outcome.
 #[derive(Clone, PartialEq, Debug, Error)]
 pub(super) enum Undone {
-    /// The shard says why.
+    /// An error from the shard.
     #[error(transparent)]
     Shard(#[from] ShardError),
-    /// The cluster does not let in who asks. Nothing was done.
-    #[error("the cluster does not let this client in: {0}")]
+    /// The cluster rejected the credentials. Nothing was applied.
+    #[error("the cluster rejected this client: {0}")]
     NotLetIn(String),
-    /// Who asks may not do this. Nothing was done.
-    #[error("{0}. Nothing was done")]
+    /// The caller lacks the required role. Nothing was applied.
+    #[error("{0}; no changes were made")]
     Denied(String),
-    /// Nothing was done in the time that it had.
-    #[error("it was not done in the time that it had: {0}")]
+    /// The request timed out and was not applied.
+    #[error("request timed out and was not applied: {0}")]
     TimedOut(String),
-    /// It may be done or not.
-    #[error("whether this was done is not known: {0}. Look, before you send it again")]
+    /// The request may or may not have been applied.
+    #[error("outcome unknown: {0}. Check whether the request was applied before retrying")]
     OutcomeUnknown(String),
 }
 
 impl Backend {
-    /// Has it run; answered within its time-out.
+    /// Runs an SQL request and returns within its timeout.
     pub(super) async fn sql(&self, request: SqlRequest) -> Answer {
         let reads = matches!(request.kind, SqlKind::Read(_));
         match self {
@@ -63,21 +62,21 @@ impl Backend {
         }
     }
 
-    /// What is said of an error, with the names of those who are missing.
+    /// Formats an error, resolving node IDs to server names.
     pub(super) fn in_words(&self, error: &Undone) -> String {
         let Undone::Shard(ShardError::NoQuorum { missing, needed, voters }) = error else {
             return error.to_string();
         };
         let names: Vec<String> = missing.iter().map(|node| self.name_of(*node)).collect();
         format!(
-            "no quorum: {needed} of the {voters} servers that count for this shard are needed, and these \
-             are not in reach: {}. Nothing was done. If they cannot return, `quorate status` shows how \
-             to recover",
+            "no quorum: this shard requires {needed} of its {voters} voting servers; unreachable: \
+             {}. No changes were made. If these servers are lost permanently, `quorate status` \
+             shows how to recover",
             names.join(", ")
         )
     }
 
-    /// How a node is called: its name, or the start of its id.
+    /// The server's name, or its short ID if the name is unknown.
     pub(super) fn name_of(&self, node: NodeId) -> String {
         match self {
             Self::Node(app) => match app.handle().configuration() {

@@ -1,4 +1,4 @@
-//! JSON in the body of a request, refused as every path refuses.
+//! JSON body extractors whose rejections use the API's error format.
 
 use axum::Json;
 use axum::extract::rejection::JsonRejection;
@@ -8,10 +8,10 @@ use serde::de::DeserializeOwned;
 
 use super::refuse;
 
-/// A body that must be there.
+/// A required JSON body.
 pub(super) struct Given<T>(pub(super) T);
 
-/// A body that may be left out.
+/// An optional JSON body.
 pub(super) struct GivenOrDefault<T>(pub(super) T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Given<T> {

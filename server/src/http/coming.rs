@@ -1,7 +1,7 @@
-//! The body of a request, which ends for whoever reads it when its sender falls silent.
+//! Read timeout for request bodies.
 //!
-//! A client that stops in the middle of a request costs nothing but a place, and all places together are the
-//! port. Every request on it has a body of this kind, whatever answers it.
+//! Without it, clients that stall in the middle of a request could hold every connection slot. The
+//! listener wraps every request body.
 
 use std::io;
 use std::pin::Pin;
@@ -13,15 +13,14 @@ use axum::body::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::Sleep;
 
-/// Who is awaited for so long, and sends nothing of the rest of a request, is let go. As long as a client may
-/// leave what it is sent.
+/// Maximum time without progress while reading a body. Same as the write timeout.
 pub(super) const SILENT_MAX_WAIT: Duration = super::UNREAD_MAX_WAIT;
 
-/// A body that fails when it is awaited for so long and nothing of it comes. Whoever sends slowly is served.
+/// A body that fails if no data arrives for `max_wait`. A slow but steady sender is not affected.
 pub(super) struct Coming<B = Incoming> {
     body: B,
     max_wait: Duration,
-    /// Since it was first awaited, if nothing has come after that.
+    /// Timer, started by the first pending read after the last data.
     waiting: Option<Pin<Box<Sleep>>>,
 }
 
@@ -49,7 +48,7 @@ where
         let max_wait = self.max_wait;
         let waiting = self.waiting.get_or_insert_with(|| Box::pin(tokio::time::sleep(max_wait)));
         ready!(waiting.as_mut().poll(context));
-        let silent = io::Error::new(io::ErrorKind::TimedOut, "nothing more of the request came");
+        let silent = io::Error::new(io::ErrorKind::TimedOut, "timed out reading the request body");
         Poll::Ready(Some(Err(silent.into())))
     }
 
@@ -72,7 +71,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn whoever_sends_slowly_is_heard_to_the_end_and_whoever_falls_silent_is_not() {
+    async fn slow_body_succeeds_and_stalled_body_times_out() {
         let max_wait = Duration::from_secs(1);
         let parts = |last: Duration| {
             let part = move |at: u32| async move {
@@ -88,6 +87,6 @@ mod tests {
         let whole = parts(max_wait / 4).collect().await.unwrap();
         assert_eq!(whole.to_bytes().len(), 32);
         let error = parts(max_wait * 60).collect().await.unwrap_err();
-        assert!(error.to_string().contains("nothing more"), "{error}");
+        assert!(error.to_string().contains("timed out reading"), "{error}");
     }
 }

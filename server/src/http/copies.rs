@@ -1,5 +1,5 @@
-//! `GET /db/{db}/copies`, `POST /db/{db}/sync`, `GET /db/{db}/backup`: how far each copy is, bringing
-//! the node's own up to date, and a copy as a file.
+//! Routes for copy status, sync and backup: `GET /db/{db}/copies`, `POST /db/{db}/sync` and `GET
+//! /db/{db}/backup`.
 
 use std::time::Duration;
 
@@ -24,30 +24,31 @@ use super::sql::OfShard;
 use super::{App, refuse};
 use crate::copy_status::{CopyNews, news};
 
-/// How long a backup waits to know what was acknowledged, and as long for the copy to hold it.
+/// Timeout for each of the two steps before a backup: finding the latest acknowledged position, and
+/// catching up to it.
 const CATCH_UP: Duration = Duration::from_secs(2);
 
 /// The body of `/sync`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SyncBody {
-    /// One shard only.
+    /// Sync only this shard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) shard: Option<String>,
-    /// By a whole copy, even where the log would do.
+    /// Do a full sync even if replaying the log would be enough.
     #[serde(default)]
     pub(crate) full: bool,
-    /// With `full`: even if the copy is online and holds everything.
+    /// With `full`: replace the copy even if it is online and up to date.
     #[serde(default)]
     pub(crate) force: bool,
 }
 
-/// How one copy comes to be up to date.
+/// How the sync of one shard was started.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct SyncNews {
-    /// The shard.
+    /// Shard name.
     pub(crate) shard: String,
-    /// How.
+    /// The kind of sync, or the reason there is none.
     #[serde(flatten)]
     pub(crate) start: SyncStart,
 }
@@ -59,7 +60,9 @@ pub(super) async fn list(
     let status = app.status().await?;
     let configuration = status.configuration.as_deref().ok_or_else(in_no_cluster)?;
     if !configuration.databases.contains_key(&database) {
-        let message = format!("there is no database '{database}'; `quorate db list` lists them");
+        let message = format!(
+            "database '{database}' does not exist; run `quorate db list` to see all databases"
+        );
         return Err(refuse(StatusCode::NOT_FOUND, &message));
     }
     let mut all = news(configuration, &status.copies, &status.unreachable);
@@ -68,7 +71,7 @@ pub(super) async fn list(
     Ok(Json(all).into_response())
 }
 
-/// What only the node itself knows of its copies.
+/// Adds the fields that are known only for this node's copies.
 fn add_own(all: &mut [CopyNews], configuration: &Configuration, status: &Status) {
     let me = configuration.name_of(status.node);
     for copy in all.iter_mut().filter(|copy| copy.server == me) {
@@ -105,7 +108,7 @@ pub(super) async fn sync(
     }
 }
 
-/// What the node gives of its copy of a shard, or how it is refused.
+/// Maps the result of a snapshot request to an HTTP status and message.
 pub(super) fn of_copy<T>(
     given: Result<Result<T, NoSnapshot>, Stopped>,
 ) -> Result<T, (StatusCode, String)> {
@@ -119,7 +122,7 @@ pub(super) fn of_copy<T>(
     }
 }
 
-/// The node's own copy of a shard as a file, as it was at one position, which a header names.
+/// Streams a snapshot of the node's copy of a shard. The `x-quorate-lsn` header gives its position.
 pub(super) async fn backup(
     State(app): State<App>,
     Path(database): Path<String>,
@@ -137,9 +140,10 @@ pub(super) async fn backup(
     let (lsn, bytes) = (snapshot.position().index.0, snapshot.bytes());
     let may_lack_writes = newest.is_none_or(|newest| lsn < newest.index.0);
     if lsn == 0 && may_lack_writes {
-        // As a server has it that has lost its disk. It must not take the place of a good backup.
-        let problem =
-            "this node's copy of it holds nothing, and nobody can tell whether that is all";
+        // This is the state of a server that has lost its disk. An empty file must not replace a
+        // good backup.
+        let problem = "cannot back up: this node's copy is empty, and the node could not confirm that it is \
+             up to date";
         return not_given(StatusCode::SERVICE_UNAVAILABLE, problem);
     }
     let headers = [
@@ -151,19 +155,19 @@ pub(super) async fn backup(
     (headers, parts(snapshot)).into_response()
 }
 
-/// Which servers have a copy of a shard with content, for the end of a message.
+/// Returns a message suffix that lists the servers with a non-empty copy of the shard.
 fn holders(app: &App, database: &str, shard: &str) -> String {
     let document = app.handle.configuration();
     let Some(shard) = document.as_ref().and_then(|document| document.shard(database, shard)) else {
         return String::new();
     };
     let names: Vec<_> = shard.holders().map(|node| shard.document.name_of(node)).collect();
-    if names.is_empty() { String::new() } else { format!(" (a copy is on {})", names.join(", ")) }
+    if names.is_empty() { String::new() } else { format!(" (copies are on: {})", names.join(", ")) }
 }
 
-/// Waits until the node's own copy holds all that was acknowledged before, through whatever node. Where
-/// nobody can tell, or it takes too long, the copy is backed up as it is, for that may be all there is;
-/// the answer names its last entry. Returns the latest acknowledged position, if known.
+/// Waits until the local copy includes every write acknowledged by any node, and returns the latest
+/// acknowledged position if it is known. If it is unknown or the wait times out, the backup
+/// proceeds anyway, because this copy may be the only one left.
 async fn catch_up(app: &App, database: &str, shard: &str) -> Option<Position> {
     let read = |consistency| SqlRequest {
         database: database.to_owned(),
@@ -182,7 +186,7 @@ async fn catch_up(app: &App, database: &str, shard: &str) -> Option<Position> {
     Some(newest)
 }
 
-/// The file, part by part.
+/// Streams the snapshot in chunks.
 fn parts(snapshot: Snapshot) -> Body {
     Body::from_stream(stream::unfold(snapshot, |mut snapshot| async move {
         let part = snapshot.next().await?;

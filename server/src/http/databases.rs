@@ -1,5 +1,5 @@
-//! `GET /db`, `GET /db/{db}`, `POST /admin/db` and `/admin/db/preview`: which databases there are,
-//! making, changing and dropping them, and what that would move.
+//! Routes that list, create, configure and drop databases: `GET /db`, `GET /db/{db}`, `POST
+//! /admin/db` and `POST /admin/db/preview`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,73 +26,75 @@ use crate::copy_status::copy_status;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "todo", rename_all = "kebab-case", deny_unknown_fields)]
 pub(crate) enum DatabaseRequest {
-    /// Make one.
+    /// Create a database.
     Create {
-        /// Its name.
+        /// Database name.
         name: String,
-        /// Its JSON as OrientDB writes it; without it: as the file of `--db-config` says, or everything
-        /// everywhere, majority.
+        /// Configuration in OrientDB's JSON format. Defaults to the node's `--db-config`, or else
+        /// to a copy on every server and a majority write quorum.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         config: Option<String>,
     },
-    /// Change one while it runs.
+    /// Reconfigure a running database.
     Configure {
-        /// Its name.
+        /// Database name.
         name: String,
-        /// Its JSON; without it what it has now holds on. Shards that it does not name follow `*`.
+        /// The new configuration; omit it to keep the current one. Shards that it does not name use
+        /// the `*` entry.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         config: Option<String>,
         /// Shards to drop, with their data.
         #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
         drop: BTreeSet<String>,
-        /// What `/admin/db/preview` said that it would do: if it would do something else by now, it
-        /// is refused.
+        /// The changes that `/admin/db/preview` returned. The request is rejected if its effect
+        /// would now differ.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         shown: Option<preview::Moves>,
     },
-    /// Give a shard a static owner, or none.
+    /// Set or clear a shard's static owner.
     SetOwner {
-        /// The database.
+        /// Database name.
         name: String,
-        /// The shard; without it `main`.
+        /// Shard name. Defaults to `main`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         shard: Option<String>,
-        /// The server that is to own it; without it whoever is preferred.
+        /// The static owner; omit it for automatic ownership.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         owner: Option<String>,
     },
-    /// Put a copy out of use, or take it back.
+    /// Take a copy offline or bring it back online.
     SetOffline {
-        /// The database.
+        /// Database name.
         name: String,
-        /// The shard; without it `main`.
+        /// Shard name. Defaults to `main`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         shard: Option<String>,
-        /// The name or the id of the server whose copy it is.
+        /// Name or ID of the server that holds the copy.
         server: String,
-        /// Out of use or back.
+        /// `true` for offline, `false` for online.
         offline: bool,
     },
-    /// Drop one on all servers, which put its files away.
+    /// Drop a database on all servers, which archive its files.
     Drop {
-        /// Its name.
+        /// Database name.
         name: String,
     },
 }
 
-/// One database, in the answers of `GET /db` and `GET /db/{db}`.
+/// A database in the responses of `GET /db` and `GET /db/{db}`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct DatabaseView {
-    /// Its name.
+    /// Database name.
     pub(crate) name: String,
-    /// Its id.
+    /// Database ID.
     pub(crate) id: String,
-    /// Its shards, by name.
+    /// The shards, by name.
     pub(crate) shards: BTreeMap<String, ShardView>,
-    /// Whom it comes from: a server that is to bring it from its own cluster. Nothing of it is here yet.
+    /// The server that will import this database from its previous cluster. Until then the database
+    /// has no shards.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) awaited_from: Option<String>,
-    /// Its configuration, as its JSON says it (`GET /db/{db}` only).
+    /// The configuration in OrientDB's JSON format (`GET /db/{db}` only).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) config: Option<Written>,
 }
@@ -100,17 +102,17 @@ pub(crate) struct DatabaseView {
 /// One shard of a database.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ShardView {
-    /// Who is to own it: to run its writes.
+    /// The preferred owner, which executes the shard's writes.
     pub(crate) owner: Option<String>,
-    /// Who owns it whether there or not.
+    /// The static owner, whether or not it is up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) static_owner: Option<String>,
-    /// Who leads its log while its static owner is away: there are updates, and no inserts.
+    /// The acting leader while the static owner is down. It accepts updates but not inserts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) caretaker: Option<String>,
-    /// How far each server's copy is.
+    /// Status of each copy, by server name.
     pub(crate) copies: BTreeMap<String, String>,
-    /// Servers that have a place and are not in the cluster.
+    /// Servers that the shard is placed on but that are not cluster members.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) awaited: Vec<String>,
 }
@@ -137,7 +139,7 @@ pub(super) async fn show(
 }
 
 pub(super) fn in_no_cluster() -> Response {
-    refuse(StatusCode::SERVICE_UNAVAILABLE, "this node is in no cluster yet")
+    refuse(StatusCode::SERVICE_UNAVAILABLE, "this node has not joined a cluster yet")
 }
 
 fn unknown(name: &str) -> Rejection {
@@ -156,7 +158,7 @@ fn views(configuration: &Configuration, unreachable: &[NodeId]) -> Vec<DatabaseV
         });
         view.shards.insert(shard.name.to_owned(), shard_view(shard, unreachable));
     }
-    // Their names are nobody else's.
+    // Pending imports reserve their names, so they cannot collide with existing databases.
     views.extend(configuration.bringing.values().flat_map(|bringing| {
         bringing.databases.iter().map(|database| {
             let view = DatabaseView {
@@ -194,7 +196,7 @@ pub(super) async fn change(
     State(app): State<App>,
     Given(request): Given<DatabaseRequest>,
 ) -> Response {
-    tracing::info!(?request, "an operator asks for a change of databases");
+    tracing::info!(?request, "database change requested");
     let Some(configuration) = app.handle.layout().configuration else { return in_no_cluster() };
     let command = match command(&app, &configuration, &request) {
         Ok(command) => command,
@@ -202,7 +204,7 @@ pub(super) async fn change(
         Err(Unasked::Wrong(code, problem)) => return refuse(code, &problem),
     };
     if let DatabaseRequest::Configure { shown, .. } = &request {
-        // The command would stop at the first that is wrong.
+        // Report all problems at once; applying the command would stop at the first.
         let problems = preview::problems(&configuration, &command);
         if !problems.is_empty() {
             return refused(&problems);
@@ -210,8 +212,8 @@ pub(super) async fn change(
         let now = preview::moves(&configuration, &command);
         if shown.as_ref().is_some_and(|shown| *shown != now) {
             return refused(&[
-                "the cluster has changed since the preview, so that something else \
-                              would be done now; nothing was: look at it again"
+                "the cluster has changed since the preview, so the request would now have a \
+                 different effect; no changes were made. Preview it again"
                     .to_owned(),
             ]);
         }
@@ -246,15 +248,15 @@ fn refused(problems: &[String]) -> Response {
     Json(ChangeAnswer::Refused { error: problems.join("\n") }).into_response()
 }
 
-/// Why the cluster is not even asked.
+/// The reason a request was rejected before it was proposed.
 enum Unasked {
-    /// It would refuse.
+    /// The cluster would reject it.
     Refused(String),
-    /// The request is wrong in itself, or cannot be carried out here.
+    /// The request is invalid, or this node cannot process it.
     Wrong(StatusCode, String),
 }
 
-/// The change of the document that is asked for.
+/// Builds the configuration command for `request`.
 fn command(
     app: &App,
     configuration: &Configuration,
@@ -299,7 +301,7 @@ fn command(
     })
 }
 
-/// The copy that is to be put out of use or taken back.
+/// Resolves the copy named by a `SetOffline` request.
 fn find_copy(
     configuration: &Configuration,
     (database, name): (&str, &str),
@@ -324,7 +326,7 @@ fn find_copy(
 fn new_id() -> Result<DatabaseId, Unasked> {
     let mut id = [0; 16];
     getrandom::fill(&mut id).map_err(|error| {
-        let problem = format!("the operating system gives no randomness: {error}");
+        let problem = format!("the OS random number generator failed: {error}");
         Unasked::Wrong(StatusCode::INTERNAL_SERVER_ERROR, problem)
     })?;
     Ok(DatabaseId(u128::from_le_bytes(id)))

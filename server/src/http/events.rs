@@ -1,4 +1,4 @@
-//! `/events`: every version of the layout, as server-sent events.
+//! `GET /events`: streams each version of the layout as server-sent events.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -17,23 +17,24 @@ use super::access::{self, Who};
 use super::news::Told;
 use super::{App, EVENTS_MAX, refuse};
 
-/// How often something is sent when nothing changes, so that both ends notice a dead connection.
+/// Keep-alive interval, so that both ends detect a dead connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
 struct Listener {
     app: App,
     changes: broadcast::Receiver<Arc<Told>>,
-    /// What goes out next without waiting: the present layout, at first and after a lag.
+    /// The current layout, to be sent first. Set on subscription and after lagging.
     next: Option<Arc<Told>>,
-    /// Frees the place when the listener goes.
+    /// Releases the subscriber slot on drop.
     _place: OwnedSemaphorePermit,
 }
 
-/// Streams the present layout and then every change. A listener that is too slow is skipped to the
-/// newest; the queue behind it is bounded.
+/// Streams the current layout and then every change. The queue is bounded: a slow subscriber skips
+/// to the latest version.
 pub(super) async fn serve(State(app): State<App>, Extension(who): Extension<Who>) -> Response {
     let Ok(place) = app.listeners.clone().try_acquire_owned() else {
-        let message = format!("{EVENTS_MAX} listeners are connected already; ask another server");
+        let message =
+            format!("too many event subscribers (limit {EVENTS_MAX}); use another server");
         return refuse(StatusCode::SERVICE_UNAVAILABLE, &message);
     };
     let listener = Listener::new(app, place);
@@ -47,17 +48,17 @@ pub(super) async fn serve(State(app): State<App>, Extension(who): Extension<Who>
 
 impl Listener {
     fn new(app: App, place: OwnedSemaphorePermit) -> Self {
-        // First the subscription, then the present state: nothing falls between the two.
+        // Subscribe before reading the current state, so that no change is missed.
         let changes = app.news.changes();
         let next = app.news.newest();
         Self { app, changes, next, _place: place }
     }
 
-    /// The next layout, as long as `who` may look: no longer when its token was dropped or has expired,
-    /// or when it gave no name and there are users now.
+    /// Returns the next layout, or `None` once `who` has lost access: its token was revoked or has
+    /// expired, or it is anonymous and users now exist.
     async fn next_for(&mut self, who: &Who) -> Option<Arc<Told>> {
         loop {
-            // A token expires without anything happening.
+            // Wake up periodically, because token expiry causes no event.
             let next = tokio::time::timeout(KEEP_ALIVE, self.next()).await;
             let document = match &next {
                 Ok(told) => Some(Arc::clone(&told.as_ref()?.configuration)),
@@ -77,7 +78,7 @@ impl Listener {
             }
             let change = tokio::select! {
                 change = self.changes.recv() => change,
-                // The node has ended: so does the stream, that the process need not wait for it.
+                // End the stream when the node stops, so that it does not delay process exit.
                 _ = self.app.handle.stopped() => return None,
             };
             match change {
@@ -133,7 +134,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_listener_gets_every_version_and_a_slow_one_is_skipped_to_the_newest() {
+    async fn subscriber_gets_every_version_and_slow_one_skips_to_latest() {
         let (handle, inbox) = channel();
         let dir = tempfile::tempdir().unwrap();
         let admin = crate::token::Token::of(dir.path()).unwrap();
@@ -146,14 +147,14 @@ mod tests {
         assert_eq!((next(&mut early).await, next(&mut quick).await), (1, 1));
         for n in 2..=200 {
             inbox.publish(version(n));
-            assert_eq!(next(&mut quick).await, n, "whoever reads misses none");
+            assert_eq!(next(&mut quick).await, n, "a subscriber that keeps up misses nothing");
         }
-        assert_eq!(next(&mut early).await, 200, "whoever did not read goes on with the newest");
+        assert_eq!(next(&mut early).await, 200, "a lagging subscriber skips to the latest version");
         inbox.publish(version(201));
         assert_eq!(next(&mut early).await, 201);
         inbox.close(quorate_core::StopReason::Left);
-        assert!(early.next().await.is_none(), "the stream ends with the node");
+        assert!(early.next().await.is_none(), "the stream ends when the node stops");
         drop((early, quick));
-        assert_eq!(places.available_permits(), 2, "and gives its place back");
+        assert_eq!(places.available_permits(), 2, "the subscriber slots are released");
     }
 }

@@ -1,9 +1,10 @@
-//! In front of the router: transactions, which are nearly all that is asked, go straight to their
-//! handler. So do the requests of libSQL drivers, whose slashes no router would know.
+//! Dispatches SQL requests, which are nearly all traffic, without going through the router. Also
+//! dispatches libSQL (Hrana) requests, whose irregular slashes the router cannot match.
 //!
-//! Only a request in its plainest form is taken here: it may be made, as can be told at once, names a database and nothing
-//! else, says how long its body is, and that body is sound. Everything else goes through the router,
-//! what is to be refused too: so there is one place for each refusal.
+//! An SQL request takes the fast path only in its simplest form: it can be authorized without
+//! waiting, has no query string, and has a valid body of known length. Everything else, including
+//! requests that will be rejected, goes through the router, so that each error is produced in one
+//! place.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -25,10 +26,9 @@ use super::hrana;
 use super::sql::{self, Access, SQL_BYTES_MAX, SqlBody};
 use super::{App, refuse, router};
 
-/// What is on its way to one request.
 type Answering = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
 
-/// The handler of all requests of one connection; cheap to clone.
+/// The service for one connection. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Front {
     app: App,
@@ -37,7 +37,7 @@ pub(super) struct Front {
 }
 
 impl Front {
-    /// For the connection of `peer`; `router` is that of [`routes`].
+    /// Creates the service for a connection from `peer`. `router` comes from [`routes`].
     pub(super) fn new(app: App, router: TowerToHyperService<Router>, peer: Peer) -> Self {
         Self { app, router, peer }
     }
@@ -51,10 +51,13 @@ impl Front {
         let (parts, body) = request.into_parts();
         let judged_by = self.app.handle.configuration();
         let Ok(body) = body.collect().await else {
-            return Ok(refuse(StatusCode::BAD_REQUEST, "the request broke off. Nothing was done"));
+            return Ok(refuse(
+                StatusCode::BAD_REQUEST,
+                "incomplete request body; no changes were made",
+            ));
         };
         let body: Bytes = body.to_bytes();
-        // Whoever has taken his time may be somebody else's guest by now.
+        // Authorize again if the configuration changed while the body was being read.
         let may = || {
             let now = self.app.handle.configuration();
             let same = now.as_ref().map(Arc::as_ptr) == judged_by.as_ref().map(Arc::as_ptr);
@@ -74,7 +77,7 @@ impl Front {
     }
 }
 
-/// All paths, made once for all connections.
+/// Builds the router, which all connections share.
 pub(super) fn routes(app: App) -> TowerToHyperService<Router> {
     TowerToHyperService::new(router(app))
 }
@@ -109,7 +112,7 @@ impl Service<Request<Coming>> for Front {
     }
 }
 
-/// The database of a transaction in its plainest form, and what it may do.
+/// Returns the database and kind of access if the request qualifies for the fast path.
 fn asked<B>(request: &Request<B>) -> Option<(&str, Access)> {
     let json = request.headers().get(header::CONTENT_TYPE);
     let plain = request.method() == Method::POST
@@ -122,8 +125,8 @@ fn asked<B>(request: &Request<B>) -> Option<(&str, Access)> {
         "query" => Access::Read,
         _ => return None,
     };
-    // An escaped name is read by the router; a driver of libSQL whose address ends without a slash has lost
-    // the name.
+    // Percent-encoded names are left to the router. `/db/v1/execute` comes from a libSQL driver
+    // that dropped the database name because its URL has no trailing slash.
     let lost = (database, what) == ("v1", "execute");
     (!database.is_empty() && !database.contains('%') && !lost).then_some((database, access))
 }
@@ -141,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_plainest_transactions_pass_the_router_by() {
+    fn only_simple_sql_requests_take_fast_path() {
         let json = Some("application/json");
         let plain = |target| request(Method::POST, target, json);
         assert_eq!(asked(&plain("/db/demo/execute")), Some(("demo", Access::Write)));

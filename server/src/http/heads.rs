@@ -1,7 +1,8 @@
-//! The time for the head of a request, from its first byte on.
+//! Read timeout for request headers, measured from their first byte.
 //!
-//! Between two requests a connection may stay silent for longer: pools and balancers keep theirs for a minute, and
-//! whoever writes on one that is being closed cannot know whether that was done.
+//! An idle connection between requests gets longer. Pools and load balancers keep idle connections
+//! for a minute, and a client that sends a write on a closing connection cannot tell whether it was
+//! applied.
 
 use std::io;
 use std::pin::Pin;
@@ -13,7 +14,8 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
-/// Set while a request is being answered, whose head is whole: what comes then is its body, or the next request.
+/// Set from the end of a request's headers until its response is ready. Data read in that time is
+/// the body or a pipelined request.
 #[derive(Clone, Default)]
 pub(super) struct Answering(Arc<AtomicBool>);
 
@@ -27,13 +29,13 @@ impl Answering {
     }
 }
 
-/// A connection on which reading fails when a head has begun and does not end in time. The first has to begin at
-/// once.
+/// A stream whose reads fail if a request's headers are not complete within `max_wait`. For the
+/// first request, the timer starts when the connection is accepted.
 pub(super) struct Heads<S> {
     stream: S,
     answering: Answering,
     max_wait: Duration,
-    /// Since a head was begun.
+    /// Timer, running while headers are being read.
     waiting: Option<Pin<Box<Sleep>>>,
 }
 
@@ -105,7 +107,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_head_has_its_time_and_what_is_between_two_requests_has_more() {
+    async fn header_timeout_does_not_apply_between_requests() {
         let (near, mut far) = tokio::io::duplex(100);
         let (answering, max_wait) = (Answering::default(), Duration::from_millis(50));
         let mut near = Heads::new(near, answering.clone(), max_wait);
@@ -113,7 +115,7 @@ mod tests {
             far.write_all(b"head").await.unwrap();
             near.read_exact(&mut [0; 4]).await.unwrap();
             answering.begins();
-            // A body that takes its time.
+            // A slow body.
             let body = async {
                 tokio::time::sleep(max_wait * 3).await;
                 far.write_all(b"body").await.unwrap();
@@ -122,7 +124,7 @@ mod tests {
             read.unwrap();
             answering.ends();
             let silent = tokio::time::timeout(max_wait * 4, near.read_u8()).await;
-            assert!(silent.is_err(), "it stays open");
+            assert!(silent.is_err(), "an idle connection stays open");
         }
         far.write_all(b"GE").await.unwrap();
         near.read_exact(&mut [0; 2]).await.unwrap();
@@ -130,7 +132,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_connects_and_says_nothing_is_let_go() {
+    async fn silent_new_connection_times_out() {
         let (near, _far) = tokio::io::duplex(100);
         let mut near = Heads::new(near, Answering::default(), Duration::from_millis(50));
         assert_eq!(near.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);

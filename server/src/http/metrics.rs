@@ -1,5 +1,5 @@
-//! `/metrics`: the status as numbers, in the text format of Prometheus. Of what is measured between
-//! servers each node tells its own side.
+//! `GET /metrics`: node status in the Prometheus text format. For traffic between servers, each
+//! node reports its own side.
 
 mod between;
 
@@ -32,7 +32,7 @@ pub(super) async fn serve(State(app): State<App>) -> Result<Response, Response> 
     Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], metrics.encode()).into_response())
 }
 
-/// Samples of one name: the labels of each, and its value.
+/// The samples of one metric family, as labels and value.
 type Samples<V> = Vec<(Vec<(&'static str, String)>, V)>;
 
 /// The metrics of one scrape. Names that end in `_total` are counters; all others are gauges.
@@ -50,7 +50,7 @@ impl Metrics {
         Self(Registry::with_prefix("quorate"))
     }
 
-    /// Nothing, where there is no sample: what was not measured is not zero.
+    /// Writes a metric family. A family without samples is omitted rather than reported as zero.
     fn family<V>(&mut self, name: &str, help: &str, samples: Samples<V>)
     where
         Family<V>: Collector,
@@ -92,25 +92,29 @@ fn of_node(metrics: &mut Metrics, view: &StatusView, served: &Served) {
     let mut one = |name, help, value: u64| metrics.family(name, help, vec![(vec![], value)]);
     let coordinates = view.coordinator.as_deref() == Some(view.node.as_str());
     let servers = u64::try_from(view.servers.len()).unwrap_or(u64::MAX);
-    one("member", "1 while this node is a member.", (view.state == Life::Member).into());
-    one("coordinator", "1 while this node coordinates.", coordinates.into());
-    one("quorum", "1 while a quorum is there.", view.no_quorum.is_none().into());
-    one("servers", "Servers of the configuration.", servers);
-    one("voters", "Voters of the configuration log.", view.quorum.voters.into());
-    one("configuration_version", "Version of the configuration.", view.version);
+    one("member", "1 if this node is a cluster member.", (view.state == Life::Member).into());
+    one("coordinator", "1 if this node is the coordinator.", coordinates.into());
+    one("quorum", "1 if the configuration log has a quorum.", view.no_quorum.is_none().into());
+    one("servers", "Number of servers in the cluster.", servers);
+    one("voters", "Number of voters in the configuration log.", view.quorum.voters.into());
+    one("configuration_version", "Version of the cluster configuration.", view.version);
     one("log_term", "Term of the configuration log.", view.log.term);
     one("log_last_index", "Last index of the configuration log.", view.log.last);
     one("log_commit_index", "Commit index of the configuration log.", view.log.commit);
     one("damaged", "1 if part of the log is unreadable.", view.damaged.into());
     let c = view.counters;
-    one("datagrams_bad_total", "Malformed or foreign datagrams.", c.datagrams_bad);
+    one("datagrams_bad_total", "Malformed or foreign datagrams received.", c.datagrams_bad);
     let other = c.datagrams_other_group;
-    one("datagrams_other_group_total", "Datagrams of other groups.", other);
-    one("packets_bad_total", "Malformed packets.", c.packets_bad);
-    one("messages_dropped_total", "Log messages out of place.", c.messages_dropped);
+    one("datagrams_other_group_total", "Datagrams received from other groups.", other);
+    one("packets_bad_total", "Malformed packets received.", c.packets_bad);
+    one(
+        "messages_dropped_total",
+        "Unexpected Raft messages that were dropped.",
+        c.messages_dropped,
+    );
     one("handshakes_refused_total", "Handshakes refused.", c.refused);
     one("campaigns_total", "Elections started.", c.campaigns);
     let (clients, requests) = served.counts();
-    one("clients", "Connections of clients to the client port.", clients);
-    one("client_requests_total", "Requests over the client port.", requests);
+    one("clients", "Open connections on the client port.", clients);
+    one("client_requests_total", "Requests received on the client port.", requests);
 }

@@ -1,41 +1,45 @@
-//! HTTP: the node's status for people and monitors, the layout for clients, commands for operators.
+//! The HTTP API: status and metrics, the cluster layout, SQL, and administration.
 //!
-//! | path | method | role | answer |
+//! | Path | Method | Role | Purpose |
 //! |---|---|---|---|
-//! | `/healthz` | GET | open | 200 while the node runs |
-//! | `/readyz` | GET | open | 200, or 503 and the reason; `?mode=read`, `?db=NAME` |
-//! | `/status` | GET | reader | [`StatusView`]; `?db=&latency=true&messages=true`: see [`status`] |
-//! | `/layout` | GET | reader | [`LayoutView`], or 503 before there is one |
-//! | `/events` | GET | reader | server-sent events, each a layout; the present one first |
-//! | `/metrics` | GET | reader | Prometheus text |
-//! | `/db` | GET | reader | the databases, their shards and copies |
-//! | `/db/{db}` | GET | reader | one of them, with its configuration |
-//! | `/db/{db}/copies` | GET | reader | how far each copy is |
-//! | `/db/{db}/query` | POST | reader | a transaction that only reads; `?shard=` |
-//! | `/db/{db}/execute` | POST | writer | a transaction; `?shard=` |
-//! | `/db/{db}/v2/pipeline` … | POST | reader, or writer to write | what libSQL drivers send: see [`hrana`] |
-//! | `/db/{db}/session` | POST | writer | a session, in which a transaction is done once; `?shard=` |
-//! | `/db/{db}/verify` | POST | admin | whether all copies are the same; `?shard=` |
-//! | `/db/{db}/sync` | POST | admin | brings the node's copies up to date; `?shard=` |
-//! | `/db/{db}/backup` | GET | admin | the node's copy, as a file; `?shard=` |
-//! | `/db/{db}/restore` | POST | admin | its content becomes that of the database in the body; `?shard=` |
-//! | `/admin/db` | POST | admin | makes, changes or drops a database |
-//! | `/admin/db/preview` | POST | admin | what that would move, and lose |
-//! | `/admin/server` | POST | admin | a change of one server |
-//! | `/admin/merge` | POST | admin | starts or renews a merge into another cluster |
+//! | `/healthz` | GET | none | 200 while the node is running |
+//! | `/readyz` | GET | none | 200, or 503 and the reason; `?mode=read`, `?db=NAME` |
+//! | `/status` | GET | reader | [`StatusView`]; `?db=&latency=true&messages=true` |
+//! | `/layout` | GET | reader | [`LayoutView`], or 503 before the node has joined |
+//! | `/events` | GET | reader | the layout and its changes, as server-sent events |
+//! | `/metrics` | GET | reader | Prometheus metrics |
+//! | `/db` | GET | reader | all databases, with shards and copies |
+//! | `/db/{db}` | GET | reader | one database, with its configuration |
+//! | `/db/{db}/copies` | GET | reader | the status of each copy |
+//! | `/db/{db}/query` | POST | reader | run a read-only transaction; `?shard=` |
+//! | `/db/{db}/execute` | POST | writer | run a transaction; `?shard=` |
+//! | `/db/{db}/v2/pipeline` … | POST | reader or writer | the libSQL API; see [`hrana`] |
+//! | `/db/{db}/session` | POST | writer | open a session for exactly-once writes; `?shard=` |
+//! | `/db/{db}/verify` | POST | admin | compare all copies; `?shard=` |
+//! | `/db/{db}/sync` | POST | admin | bring the node's copies up to date; `?shard=` |
+//! | `/db/{db}/backup` | GET | admin | download the node's copy; `?shard=` |
+//! | `/db/{db}/restore` | POST | admin | restore from the uploaded file; `?shard=` |
+//! | `/admin/db` | POST | admin | create, change or drop a database |
+//! | `/admin/db/preview` | POST | admin | preview a database change |
+//! | `/admin/server` | POST | admin | change or remove a server |
+//! | `/admin/merge` | POST | admin | start or renew a merge into another cluster |
 //! | `/admin/archives` | GET | admin | the databases that merges have archived on this node |
-//! | `/admin/stop` | POST | admin | answers when the node has stopped |
-//! | `/users` | GET | admin | who may use the cluster |
-//! | `/users` | POST | admin | a change of one user; a new token |
+//! | `/admin/stop` | POST | admin | stop the node; responds once it has stopped |
+//! | `/users` | GET | admin | list users |
+//! | `/users` | POST | admin | change a user or create a token |
 //!
-//! Without users only this machine is let in, to what is GET for a reader; the rest needs the node's admin
-//! token (see [`access`]).
+//! While there are no users, only local connections are accepted. They can use the reader's GET
+//! routes; everything else requires the node's admin token (see [`access`]).
 //!
-//! Bounds: [`server::CONNECTIONS_MAX`] connections, a request head within [`server::HEAD_MAX_WAIT`]
-//! of its first byte, the next one within [`server::IDLE_MAX_WAIT`],
-//! an answer of which something is taken every [`unread::UNREAD_MAX_WAIT`],
-//! a body of which something comes every [`coming::SILENT_MAX_WAIT`], and of [`BODY_BYTES_MAX`] ([`sql::SQL_BYTES_MAX`] with SQL,
-//! [`quorate_io::copies::UPLOAD_BYTES_MAX`] to restore), [`EVENTS_MAX`] listeners, an answer within [`ANSWER_MAX_WAIT`].
+//! Limits:
+//! - Connections: [`server::CONNECTIONS_MAX`]. Event subscribers: [`EVENTS_MAX`].
+//! - Headers must arrive within [`server::HEAD_MAX_WAIT`] of their first byte, and the next request
+//!   within [`server::IDLE_MAX_WAIT`].
+//! - A request body may stall for [`coming::SILENT_MAX_WAIT`], and a response for
+//!   [`unread::UNREAD_MAX_WAIT`].
+//! - Body size: [`BODY_BYTES_MAX`], [`sql::SQL_BYTES_MAX`] for SQL, or
+//!   [`quorate_io::copies::UPLOAD_BYTES_MAX`] for a restore.
+//! - Status routes respond within [`ANSWER_MAX_WAIT`].
 
 mod access;
 mod admin;
@@ -83,7 +87,9 @@ use quorate_io::runtime::Handle;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
-pub(crate) use access::{Password, Peer, Who, client as client_let_in, rights as client_rights};
+pub(crate) use access::{
+    Password, Peer, Who, client as authenticate_client, rights as client_rights,
+};
 pub(crate) use admin::{ChangeAnswer, ChangeRequest, MergeRequest, StopAnswer, ToDo};
 pub(crate) use copies::{SyncBody, SyncNews};
 pub(crate) use databases::{DatabaseRequest, DatabaseView};
@@ -104,24 +110,25 @@ use access::Access;
 use hrana::Hrana;
 use news::News;
 
-/// The longest body of a request, in bytes.
+/// Default maximum request body size in bytes.
 pub(crate) const BODY_BYTES_MAX: usize = 16 * 1024;
-/// How many listeners `/events` serves at once.
+/// Maximum number of concurrent `/events` subscribers.
 pub(crate) const EVENTS_MAX: usize = 2048;
-/// How long an answer may take, `/events` and the commands of operators excepted.
+/// Timeout for the status and health routes.
 pub(crate) const ANSWER_MAX_WAIT: Duration = Duration::from_secs(5);
 
-/// What every request can reach. The router copies it several times a request.
+/// State shared by all handlers. It is an `Arc` because the router clones it several times per
+/// request.
 #[derive(Clone)]
 pub(crate) struct App(Arc<Parts>);
 
-/// What an [`App`] holds.
+/// The contents of an [`App`].
 pub(crate) struct Parts {
     handle: Handle,
     access: Access,
     hrana: Arc<Hrana>,
     warnings: Vec<String>,
-    /// Of a database that is made without any.
+    /// Default rules for databases created without a configuration.
     rules: DatabaseRules,
     listeners: Arc<Semaphore>,
     news: News,
@@ -130,16 +137,16 @@ pub(crate) struct Parts {
     pub(crate) archives: tokio::sync::watch::Sender<Vec<crate::merge::ArchiveView>>,
 }
 
-/// What clients with Quorate's own protocol have been served since the start.
+/// Counters for the native-protocol client port.
 #[derive(Default)]
 pub(crate) struct Served {
-    /// Connections that are open.
+    /// Open connections.
     clients: AtomicU64,
     requests: AtomicU64,
 }
 
 impl Served {
-    /// A client has come; it is one less when that is dropped.
+    /// Counts an open connection until the returned guard is dropped.
     pub(crate) fn client(&self) -> impl Drop + '_ {
         struct Here<'a>(&'a AtomicU64);
         impl Drop for Here<'_> {
@@ -151,12 +158,12 @@ impl Served {
         Here(&self.clients)
     }
 
-    /// Connections that are open, and requests so far.
+    /// Returns the open connections and the total requests.
     fn counts(&self) -> (u64, u64) {
         (self.clients.load(Ordering::Relaxed), self.requests.load(Ordering::Relaxed))
     }
 
-    /// A client has asked for something.
+    /// Counts a request.
     pub(crate) fn request(&self) {
         self.requests.fetch_add(1, Ordering::Relaxed);
     }
@@ -171,22 +178,22 @@ impl Deref for App {
 }
 
 impl App {
-    /// The node.
+    /// The handle of the node.
     pub(crate) fn handle(&self) -> &Handle {
         &self.handle
     }
 
-    /// What was served to clients.
+    /// The client port's counters.
     pub(crate) fn served(&self) -> &Served {
         &self.served
     }
 
-    /// For the node behind `handle`; `warnings` are shown with its status, `rules` are those of databases that are
-    /// made without any, `database` is that of drivers whose URL names none. Made within a runtime: it follows what
-    /// the node knows.
+    /// Creates the state for the node behind `handle`. `warnings` are shown in its status, `rules`
+    /// are the defaults for new databases, and `database` is the default for libSQL drivers. Must
+    /// be called within a Tokio runtime, because it spawns the layout feed.
     ///
     /// # Errors
-    /// The operating system gives no randomness.
+    /// The OS random number generator failed.
     pub(crate) fn new(
         handle: Handle,
         admin: Token,
@@ -213,7 +220,7 @@ impl App {
     }
 }
 
-/// An error as every path answers it: `{"error": "..."}`.
+/// Builds the standard error response, `{"error": "..."}`.
 fn refuse(code: StatusCode, message: &str) -> Response {
     (code, Json(json!({ "error": message }))).into_response()
 }
@@ -223,13 +230,13 @@ fn router(app: App) -> Router {
         .route("/healthz", get(healthz))
         .route("/readyz", get(readiness::serve))
         .layer(middleware::from_fn(in_time));
-    // Each group has its own guard, and what is nowhere is guarded too: a path that is added is open to
-    // those only for whom its group is.
+    // Each group has its own authorization layer, so a new route inherits the requirement of its
+    // group. The fallback is protected too.
     let guarded = looking(&app).merge(querying(&app)).merge(writing(&app)).merge(commanding(&app));
     open.merge(guarded).with_state(app)
 }
 
-/// What a reader may see, and without users anybody on this machine.
+/// Status routes, open to readers and, while there are no users, to local connections.
 fn looking(app: &App) -> Router<App> {
     let quick = Router::new()
         .route("/status", get(status::serve))
@@ -246,7 +253,7 @@ fn looking(app: &App) -> Router<App> {
         .layer(middleware::from_fn_with_state(app.clone(), access::look))
 }
 
-/// What a reader may do.
+/// Routes that require the reader role.
 fn querying(app: &App) -> Router<App> {
     Router::new()
         .route("/db/{db}/query", post(sql::query))
@@ -254,7 +261,7 @@ fn querying(app: &App) -> Router<App> {
         .layer(middleware::from_fn_with_state(app.clone(), access::query))
 }
 
-/// What a writer may do.
+/// Routes that require the writer role.
 fn writing(app: &App) -> Router<App> {
     Router::new()
         .route("/db/{db}/execute", post(sql::execute))
@@ -263,7 +270,7 @@ fn writing(app: &App) -> Router<App> {
         .layer(middleware::from_fn_with_state(app.clone(), access::write))
 }
 
-/// All else.
+/// Routes that require the admin role.
 fn commanding(app: &App) -> Router<App> {
     let commands = Router::new()
         .route("/admin/stop", post(admin::stop))
@@ -286,14 +293,15 @@ fn commanding(app: &App) -> Router<App> {
 async fn in_time(request: axum::extract::Request, next: middleware::Next) -> Response {
     match tokio::time::timeout(ANSWER_MAX_WAIT, next.run(request)).await {
         Ok(response) => response,
-        Err(_) => refuse(StatusCode::GATEWAY_TIMEOUT, "the node did not answer in time"),
+        Err(_) => refuse(StatusCode::GATEWAY_TIMEOUT, "timed out waiting for the node"),
     }
 }
 
 async fn nowhere() -> Response {
     refuse(
         StatusCode::NOT_FOUND,
-        "no such path; there are /status /layout /events /db /healthz /readyz /metrics",
+        "no such path; available paths include /status /layout /events /db /healthz /readyz \
+         /metrics",
     )
 }
 

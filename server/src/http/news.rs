@@ -1,4 +1,4 @@
-//! What listeners are told of the cluster: written as JSON once for all of them, at each change.
+//! Serializes the layout to JSON once per change and broadcasts it to `/events` subscribers.
 
 use std::sync::Arc;
 
@@ -8,19 +8,19 @@ use tokio::sync::{broadcast, watch};
 
 use crate::view::LayoutView;
 
-/// How many changes a slow listener may lag behind before it is sent the newest.
+/// Number of changes a subscriber may lag behind before it skips to the latest.
 const CHANGES_MAX: usize = 64;
 
-/// A layout as it is told.
+/// One version of the layout.
 #[derive(Debug)]
 pub(super) struct Told {
-    /// From which it is drawn.
+    /// The cluster configuration that the layout is derived from.
     pub(super) configuration: Arc<Configuration>,
-    /// As JSON.
+    /// The serialized layout.
     pub(super) json: String,
 }
 
-/// What is told, as it changes.
+/// The latest layout and a channel of its changes.
 #[derive(Debug)]
 pub(super) struct News {
     newest: watch::Receiver<Option<Arc<Told>>>,
@@ -28,7 +28,7 @@ pub(super) struct News {
 }
 
 impl News {
-    /// Follows what the node knows, until it ends.
+    /// Spawns a task that publishes layout changes until the node stops.
     pub(super) fn follow(handle: Handle) -> Self {
         let (tell, newest) = watch::channel(None);
         let (changes, _) = broadcast::channel(CHANGES_MAX);
@@ -36,18 +36,18 @@ impl News {
         tokio::spawn(handle.follow(move |layout| {
             let Some(told) = told(layout) else { return };
             tell.send_replace(Some(Arc::clone(&told)));
-            // Nobody listening is no error.
+            // It is fine if there are no subscribers.
             let _ = all.send(told);
         }));
         Self { newest, changes }
     }
 
-    /// The changes from now on.
+    /// Subscribes to future changes.
     pub(super) fn changes(&self) -> broadcast::Receiver<Arc<Told>> {
         self.changes.subscribe()
     }
 
-    /// The newest; `None`: the node is in no cluster yet.
+    /// The latest layout. `None` until the node has joined a cluster.
     pub(super) fn newest(&self) -> Option<Arc<Told>> {
         self.newest.borrow().clone()
     }
@@ -56,7 +56,7 @@ impl News {
 fn told(layout: &Layout) -> Option<Arc<Told>> {
     let configuration = Arc::clone(layout.configuration.as_ref()?);
     let view = LayoutView::of(&configuration, layout);
-    // A view is plain data: it always becomes JSON.
+    // Serializing a view cannot fail.
     let json = serde_json::to_string(&view).unwrap_or_default();
     Some(Arc::new(Told { configuration, json }))
 }

@@ -1,4 +1,4 @@
-//! What a change of databases would do, for an operator to read before it is done.
+//! Previews the effect of a database change, so that an operator can review it first.
 
 use std::time::Duration;
 
@@ -13,61 +13,61 @@ use super::App;
 use super::databases::DatabaseRequest;
 use super::written::Written;
 
-/// How long the content of a shard that would be dropped is looked at.
+/// Timeout for each query that summarizes a shard to be dropped.
 const LOOK_MAX: Duration = Duration::from_secs(2);
-/// So many shards that would be dropped are looked into; of the others it is said that they go.
+/// Maximum number of dropped shards whose contents are summarized.
 const LOOKS_MAX: usize = 16;
 
-/// What would come of a change.
+/// The result of a preview.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "outcome", rename_all = "kebab-case")]
 pub(crate) enum Preview {
-    /// It would be done.
+    /// The change would be accepted.
     WouldDo(WouldDo),
-    /// It would be refused.
+    /// The change would be rejected.
     Refused {
-        /// All that is wrong.
+        /// Every reason for the rejection.
         errors: Vec<String>,
     },
 }
 
-/// What would be done.
+/// The effect of an acceptable change.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct WouldDo {
-    /// To be sent along with the change: it is refused if this is not what it would do any more.
+    /// The changes. Send them with the real request, which is rejected if its effect would differ.
     pub(crate) moves: Moves,
-    /// Data that would be gone, shard by shard.
+    /// A description of the data lost with each dropped shard.
     pub(crate) lost: Vec<String>,
-    /// What else an operator should know.
+    /// Other warnings for the operator.
     pub(crate) notes: Vec<String>,
 }
 
-/// What would be another one, and where.
+/// Human-readable lists of changes.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub(crate) struct Moves {
-    /// Keys of the JSON, with the value before and after.
+    /// Changed configuration keys, with old and new values.
     pub(crate) settings: Vec<String>,
-    /// Shards that come, go, move, or change their owner.
+    /// Shards that are created, dropped, moved or get a new owner.
     pub(crate) shards: Vec<String>,
 }
 
 impl Moves {
-    /// Whether it would change nothing.
+    /// Whether there are no changes.
     pub(crate) fn is_nothing(&self) -> bool {
         self.settings.is_empty() && self.shards.is_empty()
     }
 }
 
-/// All that is wrong with a command, in words.
+/// Every reason why `command` would be rejected.
 pub(super) fn problems(document: &Configuration, command: &ConfigCommand) -> Vec<String> {
     configuration::problems(document, command).iter().map(ToString::to_string).collect()
 }
 
-/// What an acceptable command changes.
+/// The changes that a valid command makes.
 pub(super) fn moves(document: &Configuration, command: &ConfigCommand) -> Moves {
     let moves = configuration::preview(document, command).unwrap_or_default();
     let mut after = Some(document.clone());
-    // Refused is the same as changing nothing: the caller has looked for problems.
+    // The caller has validated the command, and a rejected one changes nothing.
     let _ = configuration::apply(&mut after, command);
     let name = match command {
         ConfigCommand::Configure { name, .. } | ConfigCommand::SetOwner { name, .. } => Some(name),
@@ -99,7 +99,7 @@ pub(super) async fn of(
     Preview::WouldDo(WouldDo { moves: moves(document, command), lost, notes })
 }
 
-/// The data that would be gone.
+/// Describes the data in the shards that `command` drops.
 async fn lost(app: &App, document: &Configuration, command: &ConfigCommand) -> Vec<String> {
     let moves = configuration::preview(document, command).unwrap_or_default();
     let dropped = moves.into_iter().filter(|moves| moves.presence == Presence::Dropped);
@@ -107,26 +107,26 @@ async fn lost(app: &App, document: &Configuration, command: &ConfigCommand) -> V
     for (number, moves) in dropped.enumerate() {
         let holds = match number < LOOKS_MAX {
             true => content(app, &moves.database, &moves.shard).await,
-            false => "was not looked into".to_owned(),
+            false => "was not inspected".to_owned(),
         };
         let at = match moves.loses.is_empty() {
             true => "no server".to_owned(),
             false => moves.loses.join(", "),
         };
         let (database, shard) = (&moves.database, &moves.shard);
-        lost.push(format!("{database}/{shard} GOES WITH ITS DATA on {at}; it {holds}"));
+        lost.push(format!("{database}/{shard} WILL BE DROPPED WITH ITS DATA on {at}; it {holds}"));
     }
     lost
 }
 
-/// What a shard holds, as the nearest copy tells.
+/// Summarizes a shard's tables and row count, using the nearest copy.
 async fn content(app: &App, database: &str, shard: &str) -> String {
     let tables = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage > 0 \
                   AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' \
                   AND name NOT LIKE '\\_quorate%' ESCAPE '\\' ORDER BY name LIMIT 400";
     let tables = match ask(app, database, shard, tables).await {
         Ok(rows) => rows,
-        Err(why) => return format!("could not be looked into ({why})"),
+        Err(why) => return format!("could not be inspected ({why})"),
     };
     let names: Vec<String> = tables
         .into_iter()
@@ -144,9 +144,9 @@ async fn content(app: &App, database: &str, shard: &str) -> String {
         Ok(rows) => match rows.first().and_then(|row| row.first()) {
             Some(Value::Integer(1)) => "1 row".to_owned(),
             Some(Value::Integer(count)) => format!("{count} rows"),
-            _ => "rows that were not counted".to_owned(),
+            _ => "an unknown number of rows".to_owned(),
         },
-        Err(_) => "rows that were not counted".to_owned(),
+        Err(_) => "an unknown number of rows".to_owned(),
     };
     let tables = if names.len() == 1 { "table" } else { "tables" };
     format!("holds {count} in {} {tables}: {}", names.len(), names.join(", "))
@@ -170,12 +170,12 @@ async fn ask(app: &App, database: &str, shard: &str, sql: &str) -> Result<Vec<Ve
             | Reply::Session { .. }
             | Reply::Began { .. }
             | Reply::Stepped { .. },
-        ) => Err("it was answered otherwise".to_owned()),
+        ) => Err("unexpected reply type".to_owned()),
         Err(stopped) => Err(stopped.to_string()),
     }
 }
 
-/// What the reader remarks on the file, and what it says that has no effect here.
+/// Parser warnings for the submitted configuration, and settings in it that have no effect.
 fn notes(document: &Configuration, request: &DatabaseRequest) -> Vec<String> {
     let (DatabaseRequest::Create { config: Some(text), .. }
     | DatabaseRequest::Configure { config: Some(text), .. }) = request
@@ -198,7 +198,8 @@ fn notes(document: &Configuration, request: &DatabaseRequest) -> Vec<String> {
     for (key, differs) in of_cluster {
         if differs && given.get(key).is_some() {
             notes.push(format!(
-                "{key} is the cluster's, from its founder's file: it stays as it is"
+                "{key} is ignored: it is a cluster-wide setting, fixed when the cluster was \
+                 bootstrapped"
             ));
         }
     }
@@ -210,7 +211,10 @@ fn notes(document: &Configuration, request: &DatabaseRequest) -> Vec<String> {
             *shard != configuration::MAIN && !named.contains_key(*shard) && !drop.contains(*shard)
         });
         notes.extend(left_out.map(|shard| {
-            format!("the shard {shard} is not named: it stays, and follows \"*\"; --drop {shard} drops it")
+            format!(
+                "shard {shard} is not listed, so it is kept and uses the \"*\" entry; use --drop \
+                 {shard} to drop it"
+            )
         }));
     }
     notes

@@ -1,4 +1,4 @@
-//! `POST /db/{db}/restore`: the content of a shard becomes that of the SQLite database in the body.
+//! `POST /db/{db}/restore`: replaces a shard's contents with the uploaded SQLite database.
 
 use std::time::Duration;
 
@@ -23,29 +23,28 @@ use super::copies::of_copy;
 use super::sql::failed;
 use super::{App, barrier, refuse};
 
-/// How long the servers may take once the file is here, unless the request says otherwise, and at most.
+/// Default and maximum timeout, counted from the end of the upload.
 const TIMEOUT: Duration = Duration::from_secs(3600);
 const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
-/// Parts of the body are gathered to so many bytes before they are written.
+/// The upload is written to disk in chunks of this many bytes.
 const PART: usize = 1 << 20;
 
-/// Which shard, and how long the servers may take.
+/// The query parameters.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Asked {
     shard: Option<String>,
-    /// In milliseconds.
     timeout_ms: Option<u64>,
 }
 
-/// What was restored.
+/// The response to a successful restore.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct Restored {
-    /// The shard.
+    /// Shard name.
     pub(crate) shard: String,
-    /// As which entry of its log.
+    /// Index of the log entry at which the restore took effect.
     pub(crate) lsn: u64,
-    /// How long the file was.
+    /// Size of the uploaded file.
     pub(crate) bytes: u64,
     /// Set if the shard was stuck: the entries between its `applied` and `lsn` were discarded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -72,13 +71,13 @@ pub(super) async fn restore(
         Err(refusal) => return refusal,
     };
     let (bytes, number) = (file.bytes(), file.number());
-    info!(database, shard, bytes, "the content of a shard is to be replaced");
+    info!(database, shard, bytes, "restore started");
     let timeout = asked.timeout_ms.map_or(TIMEOUT, Duration::from_millis).min(TIMEOUT_MAX);
     let request = SqlRequest {
         database: database.clone(),
         shard: Some(shard.clone()),
         transaction: Transaction::default(),
-        // Which node this is, it knows itself.
+        // The node fills in its own ID.
         kind: SqlKind::Restore(Upload { node: NodeId(0), number }),
         timeout,
     };
@@ -90,7 +89,7 @@ pub(super) async fn restore(
     match answered.map(|answer| answer.reply) {
         Ok(Reply::Done { at, .. }) => {
             let lsn = at.index.0;
-            info!(database, shard, lsn, "the content of a shard was replaced");
+            info!(database, shard, lsn, "restore completed");
             if let Some(StuckShard { applied, reason, .. }) = &recovered_from {
                 let (first, last) = (applied.next().0, at.index.previous().0);
                 warn!(database, shard, first, last, reason, "restore discarded unapplied entries");
@@ -102,7 +101,7 @@ pub(super) async fn restore(
             Json(Restored { shard, lsn, bytes, recovered_from, pending }).into_response()
         }
         Ok(Reply::Failed(error)) => {
-            warn!(database, shard, %error, "the content of a shard was not replaced for certain");
+            warn!(database, shard, %error, "restore failed or its outcome is unknown");
             failed(&app, &error)
         }
         Ok(
@@ -133,8 +132,8 @@ async fn enforces_foreign_keys(app: &App, database: &str, shard: &str) -> bool {
     rows.first().is_none_or(|result| result.rows != [[Value::Integer(0)]])
 }
 
-/// The file, whole and checked. What does not fit on the disk is read to its end all the same, so that
-/// the sender is there to hear of it.
+/// Writes the body to `file` and validates it. If the disk is full, the rest of the body is still
+/// read, so that the client receives the error.
 async fn received(mut file: UploadFile, body: Body) -> Result<UploadFile, Response> {
     let mut parts = body.into_data_stream();
     let (mut gathered, mut full): (Vec<Bytes>, Option<Fault>) = (Vec::new(), None);
@@ -143,7 +142,8 @@ async fn received(mut file: UploadFile, body: Body) -> Result<UploadFile, Respon
         let part = match parts.next().await {
             Some(Ok(part)) => Some(part),
             Some(Err(error)) => {
-                let said = format!("the file did not come whole, and nothing was changed: {error}");
+                let said =
+                    format!("restore failed and nothing was changed: incomplete upload: {error}");
                 return Err(refuse(StatusCode::BAD_REQUEST, &said));
             }
             None => None,
@@ -169,7 +169,8 @@ async fn received(mut file: UploadFile, body: Body) -> Result<UploadFile, Respon
         }
     }
     if let Some(fault) = full {
-        let said = format!("the file cannot be kept here, and nothing was changed: {fault}");
+        let said =
+            format!("restore failed and nothing was changed: cannot store the upload: {fault}");
         return Err(refuse(StatusCode::INSUFFICIENT_STORAGE, &said));
     }
     let (file, checked) = beside(move || {
@@ -182,16 +183,16 @@ async fn received(mut file: UploadFile, body: Body) -> Result<UploadFile, Respon
             NotAdopted::Failed(_) => StatusCode::INSUFFICIENT_STORAGE,
             _ => StatusCode::UNPROCESSABLE_ENTITY,
         };
-        refuse(code, &format!("nothing was changed: {why}"))
+        refuse(code, &format!("restore failed and nothing was changed: {why}"))
     })
 }
 
-/// Beside the tasks that must not wait for a disk.
+/// Runs disk I/O on a blocking thread.
 async fn beside<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Response> {
     tokio::task::spawn_blocking(work).await.map_err(|error| {
-        let said = format!("nothing was changed: {error}");
+        let said = format!("restore failed and nothing was changed: {error}");
         refuse(StatusCode::INTERNAL_SERVER_ERROR, &said)
     })
 }

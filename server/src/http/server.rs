@@ -1,5 +1,4 @@
-//! Listening and serving within bounds: connections, time for a request's head, for the rest of it and for
-//! taking its answer, the end.
+//! The HTTP listener: connection limit, TLS detection, timeouts and graceful shutdown.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -26,26 +25,27 @@ use super::tls::accept;
 use super::unread::{UNREAD_MAX_WAIT, Unread, with_write_timeout};
 use crate::listening::Listening;
 
-/// How many connections are served at once; more wait in the system's queue.
+/// Maximum number of concurrent connections. Further ones wait in the listen backlog.
 pub(crate) const CONNECTIONS_MAX: u32 = 4096;
-/// How long a client may take to send the head of a request.
+/// Timeout for receiving a request's headers.
 pub(crate) const HEAD_MAX_WAIT: Duration = Duration::from_secs(15);
-/// How long it may think of the next one: longer than balancers and pools keep a connection that nobody uses, a
-/// minute as a rule, so that it is they who close it.
+/// Idle timeout between requests. It exceeds the usual 60 s of load balancers and pools, so that
+/// they close the connection first.
 pub(crate) const IDLE_MAX_WAIT: Duration = Duration::from_secs(75);
-/// How long a client may take to agree on keys.
+/// Timeout for the TLS handshake.
 const HANDSHAKE_MAX_WAIT: Duration = Duration::from_secs(10);
-/// How long, and for how many bytes, a client that is sent away is listened to, that it hears why.
+/// Limits for draining a rejected client's request, so that it receives the error response.
 const DRAIN_MAX_WAIT: Duration = Duration::from_secs(1);
 const DRAIN_BYTES_MAX: u64 = 64 * 1024;
-/// The first byte of whoever speaks TLS: a record of the handshake.
+/// Content type of a TLS handshake record, the first byte that a TLS client sends.
 const TLS_HANDSHAKE: u8 = 0x16;
-/// Between two lines in the log about clients that speak something else than the port.
+/// Minimum interval between log lines about clients using the wrong protocol.
 const TOLD_PAUSE: Duration = Duration::from_secs(60);
-/// How long requests under way may take once the node has ended.
+/// Time allowed for in-flight requests after the node stops.
 const END_MAX_WAIT: Duration = Duration::from_secs(2);
 
-/// Serves until `ended`, and then until the requests under way are answered, two seconds at most.
+/// Serves a node's HTTP API until `ended` is set, then drains in-flight requests for up to two
+/// seconds.
 pub(crate) async fn serve(
     listening: Listening,
     app: App,
@@ -57,8 +57,8 @@ pub(crate) async fn serve(
     serve_by(listening, front, tls, ended, END_MAX_WAIT).await;
 }
 
-/// Serves until `ended`, and then until the requests under way are answered, for `grace` at most.
-/// `front`: what answers all that comes on one connection.
+/// Serves until `ended` is set, then drains in-flight requests for up to `grace`. `front` creates
+/// the service for each connection.
 pub(super) async fn serve_by<S>(
     listening: Listening,
     front: impl Fn(Peer) -> S + Clone + Send + Sync + 'static,
@@ -74,7 +74,7 @@ pub(super) async fn serve_by<S>(
     listening.serve_each(CONNECTIONS_MAX, grace, ended.clone(), connection).await;
 }
 
-/// What answers requests.
+/// Alias for the service type of one connection.
 pub(super) trait Answers:
     Service<Request<Coming>, Response = Response, Error = Infallible>
 {
@@ -82,14 +82,14 @@ pub(super) trait Answers:
 
 impl<S: Service<Request<Coming>, Response = Response, Error = Infallible>> Answers for S {}
 
-/// What every connection passes through.
+/// Sets up each accepted connection.
 #[derive(Clone)]
 struct Door<F> {
     front: F,
     tls: Option<TlsAcceptor>,
-    /// How long requests under way may take at the end.
+    /// Time allowed for in-flight requests at shutdown.
     grace: Duration,
-    /// When the log last heard of a client that speaks something else than the port.
+    /// When a protocol mismatch was last logged.
     told: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -109,7 +109,7 @@ impl<F> Door<F> {
             if served.is_err_and(|error| error.is_parse()) {
                 self.tell(
                     from,
-                    "this port speaks HTTP, and something else came: for TLS give it --tls-cert and \
+                    "received non-HTTP data on the HTTP port; to enable TLS, pass --tls-cert and \
                      --tls-key",
                 );
             }
@@ -120,13 +120,13 @@ impl<F> Door<F> {
             secured = secured => secured,
             _ = ended.wait_for(|e| *e) => return,
         };
-        // Who stays silent in the middle of it is let go.
+        // A client that stalls during the handshake is disconnected.
         if let Ok(Some(stream)) = secured {
             let _ = http(stream, front, ended, grace).await;
         }
     }
 
-    /// The keys are agreed on; or whoever speaks plain HTTP has been told.
+    /// Performs the TLS handshake. A plain HTTP client gets an error response instead.
     async fn secured(
         &self,
         tls: &TlsAcceptor,
@@ -138,20 +138,20 @@ impl<F> Door<F> {
             return None;
         }
         if first != [TLS_HANDSHAKE] {
-            self.tell(from, "this port speaks TLS, and a client spoke plain HTTP");
+            self.tell(from, "rejected a plain HTTP request on the TLS port");
             let _ = tokio::time::timeout(DRAIN_MAX_WAIT, send_away(stream)).await;
             return None;
         }
         match accept(tls, taken(stream)).await {
             Ok(stream) => Some(stream),
             Err(error) => {
-                self.tell(from, &format!("no TLS came about with a client: {error}"));
+                self.tell(from, &format!("TLS handshake failed: {error}"));
                 None
             }
         }
     }
 
-    /// Writes to the log, but not for every one of many clients.
+    /// Logs a warning, at most once per [`TOLD_PAUSE`].
     fn tell(&self, from: SocketAddr, what: &str) {
         let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
         if told.is_none_or(|at| at.elapsed() >= TOLD_PAUSE) {
@@ -161,22 +161,22 @@ impl<F> Door<F> {
     }
 }
 
-/// Tells a client that speaks plain HTTP to a port that speaks TLS.
+/// Sends an error response to a plain HTTP client on a TLS port.
 async fn send_away(mut stream: TcpStream) {
-    const BODY: &str = "{\"error\":\"this port speaks TLS: use https://\"}";
+    const BODY: &str = "{\"error\":\"this port requires TLS: use https://\"}";
     let answer = format!(
         "HTTP/1.1 400 Bad Request\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\
          connection: close\r\n\r\n{BODY}",
         BODY.len()
     );
     if stream.write_all(answer.as_bytes()).await.is_ok() && stream.shutdown().await.is_ok() {
-        // Closed with something unread the answer would be lost on its way.
+        // Closing a socket with unread data sends a reset, which could discard the response.
         let mut rest = stream.take(DRAIN_BYTES_MAX);
         let _ = tokio::io::copy(&mut rest, &mut tokio::io::sink()).await;
     }
 }
 
-/// The connection as long as its client takes what it is sent.
+/// Applies the write timeout.
 fn taken(stream: TcpStream) -> Unread<TcpStream> {
     with_write_timeout(stream, UNREAD_MAX_WAIT)
 }
@@ -203,7 +203,7 @@ async fn http(
     });
     let connection = builder.serve_connection(TokioIo::new(stream), front);
     let mut connection = std::pin::pin!(connection);
-    // Errors of one connection (a client that went away, a head that is too long) concern nobody else.
+    // An error, such as a disconnect or oversized headers, affects only this connection.
     tokio::select! {
         served = connection.as_mut() => return served,
         _ = ended.wait_for(|e| *e) => connection.as_mut().graceful_shutdown(),

@@ -1,4 +1,4 @@
-//! `POST /db/{db}/session`, and what a request says of the session in which it is done once.
+//! Sessions for exactly-once writes: `POST /db/{db}/session`, and the `once` field of `/execute`.
 
 use std::time::Duration;
 
@@ -15,33 +15,35 @@ use serde::{Deserialize, Serialize};
 use super::App;
 use super::sql::{OfShard, failed};
 
-/// How long a session is waited for.
+/// Timeout for opening a session.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A session that is open.
+/// The response of `/session`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SessionBody {
-    /// Its name, to be given along with what is to be done once.
+    /// The session ID, to be sent in `once`.
     pub(crate) session: String,
 }
 
-/// With `/execute`: the request is done once, however often it is sent.
+/// An idempotency key for `/execute`: the request is applied once, however often it is sent.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct OnceBody {
     /// A session of the same shard.
     pub(crate) session: String,
-    /// Names the request in the session: 1 or more, and never used for another one.
+    /// The request's sequence number: at least 1, and unique within the session.
     pub(crate) sequence: u64,
-    /// All requests up to this sequence have been answered, and will not be sent again. Below
-    /// `sequence`; 0 at first.
+    /// The client has received responses up to this sequence number and will not resend those
+    /// requests. Less than `sequence`; initially 0.
     #[serde(default)]
     pub(crate) acknowledged: u64,
 }
 
 impl OnceBody {
+    /// Validates and parses the key.
+    ///
     /// # Errors
-    /// What is wrong with it, in words.
+    /// A message for the client.
     pub(super) fn read(&self) -> Result<Once, String> {
         let Self { session, sequence, acknowledged } = self;
         let (sequence, acknowledged) = (*sequence, *acknowledged);
@@ -55,7 +57,7 @@ impl OnceBody {
     }
 }
 
-/// A session as text: the cluster, the shard's log, the entry's index and term, and its number there.
+/// Formats a session ID as `cluster.log.index.term.number`.
 fn text((cluster, log): (ClusterId, LogId), session: SessionId) -> String {
     let SessionId { at, number } = session;
     format!("{cluster}.{}.{}.{}.{number}", log.0, at.index.0, at.term.0)
@@ -66,14 +68,14 @@ fn read(text: &str) -> Result<((ClusterId, LogId), SessionId), String> {
     let read = || {
         let [cluster, log, index, term, number] = parts.as_slice() else { return None };
         let at = Position { index: Index(index.parse().ok()?), term: Term(term.parse().ok()?) };
-        // Far beyond what any log reaches: more could not be told from another.
+        // No log grows this long, and larger indexes would collide with other sessions.
         let sound = at.index.0 < 1 << 55;
         let session = SessionId { at, number: number.parse().ok()? };
         let of = (ClusterId::parse(cluster)?, LogId(log.parse().ok()?));
         sound.then_some((of, session))
     };
     let shown: String = text.chars().take(80).collect();
-    read().ok_or_else(|| format!("'{shown}' is no session: give one as /session has answered it"))
+    read().ok_or_else(|| format!("invalid session '{shown}': use the value returned by /session"))
 }
 
 pub(super) async fn open(
@@ -103,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_is_read_back_and_nothing_else_is_one() {
+    fn session_id_round_trips_and_rejects_malformed_text() {
         let at = Position { index: Index((1 << 55) - 1), term: Term(u64::MAX) };
         let session = SessionId { at, number: 255 };
         let of = (ClusterId(u128::MAX - 5), LogId(7));
@@ -117,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sequence_lies_above_what_is_acknowledged() {
+    fn sequence_must_exceed_acknowledged() {
         let once = |sequence, acknowledged| {
             let session = format!("{}.1.2.3.4", ClusterId(7));
             OnceBody { session, sequence, acknowledged }.read()

@@ -1,4 +1,4 @@
-//! `POST /db/{db}/execute` and `/query`: transactions as JSON.
+//! `POST /db/{db}/execute` and `/query`: runs transactions sent as JSON.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,39 +25,40 @@ use super::body::refused;
 use super::session::OnceBody;
 use super::{App, refuse};
 
-/// The longest body of a request with SQL, in bytes.
+/// Maximum body size of an SQL request in bytes.
 pub(super) const SQL_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// How long a transaction is waited for, unless the request says otherwise, and at most.
+/// Default and maximum timeout of a transaction.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
-/// The kind of the error of an insert while the shard's static owner is away.
+/// Error kind of an insert while the shard's static owner is down.
 pub(crate) const OWNER_AWAY: &str = "owner-away";
-/// Statements of one transaction.
+/// Maximum number of statements in a transaction.
 const STATEMENTS_MAX: usize = 1024;
 
-/// The body of `/execute` and `/query`: one statement, or several that are done together.
+/// The body of `/execute` and `/query`: one statement, or several in one transaction.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SqlBody {
-    /// One statement.
+    /// A single statement.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) sql: Option<String>,
-    /// Its parameters: a list for `?`, an object for `:name`.
+    /// Parameters for `sql`: an array for `?`, an object for `:name`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) args: Option<Args>,
-    /// Or several statements: all of them are done, or none.
+    /// Statements to run atomically.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) statements: Vec<StatementBody>,
-    /// How long the answer is waited for, in milliseconds, up to an hour.
+    /// Timeout in milliseconds, capped at one hour.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) timeout_ms: Option<u64>,
-    /// For `/query`: `local` or `linearizable`; without it as the database's `readQuorum` says.
+    /// For `/query`: `local` or `linearizable`. Defaults to the database's `readQuorum`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) consistency: Option<ConsistencyBody>,
-    /// For `/query`, instead of `consistency`: the token of an earlier answer, to see at least that.
+    /// For `/query`, instead of `consistency`: read data at least as new as the response that
+    /// returned this token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) token: Option<String>,
-    /// For `/execute`: do it once, however often it is sent.
+    /// For `/execute`: an idempotency key for exactly-once execution.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) once: Option<OnceBody>,
 }
@@ -66,7 +67,7 @@ pub(crate) struct SqlBody {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct StatementBody {
-    /// The statement.
+    /// The SQL text.
     pub(crate) sql: String,
     /// Its parameters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -83,7 +84,7 @@ pub(crate) enum Args {
     Named(BTreeMap<String, serde_json::Value>),
 }
 
-/// By its first character it is known what it is: nothing is kept to be looked at twice.
+/// Hand-written because `#[serde(untagged)]` would buffer the input and parse it twice.
 impl<'de> Deserialize<'de> for Args {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct ListOrObject;
@@ -116,35 +117,35 @@ impl<'de> Deserialize<'de> for Args {
     }
 }
 
-/// What a query must have seen.
+/// The consistency level of a query.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum ConsistencyBody {
-    /// What the node has that was asked.
+    /// Read the receiving node's copy as it is.
     Local,
-    /// Everything acknowledged before.
+    /// See every write acknowledged before the query.
     Linearizable,
 }
 
-/// The shard of a database.
+/// The `?shard=` query parameter.
 #[derive(Debug, Deserialize)]
 pub(super) struct OfShard {
     pub(super) shard: Option<String>,
 }
 
-/// What a transaction has returned.
+/// The response to a successful transaction.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SqlAnswer {
-    /// The entry of the shard's log that the content stands at.
+    /// The log index that the results reflect.
     pub(crate) lsn: u64,
-    /// What a later query gives along to see at least this, wherever it is asked.
+    /// A consistency token. A later query with it, on any node, sees at least this state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) token: Option<String>,
     /// The result of each statement.
     pub(crate) results: Vec<ResultBody>,
 }
 
-/// What a statement has returned.
+/// The result of one statement.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ResultBody {
     /// The names of the columns.
@@ -168,7 +169,7 @@ pub(super) enum Access {
 }
 
 impl Access {
-    /// What somebody must be let in for.
+    /// The access level that the route requires.
     pub(super) fn need(self) -> Need {
         match self {
             Self::Write => Need::Write,
@@ -195,7 +196,7 @@ pub(super) async fn query(
     read_and_run(&Backend::Node(app), database, of, body, Access::Read).await
 }
 
-/// Has the transaction of a body run, if it can be read.
+/// Runs the transaction in `body`, or returns the parse error.
 pub(super) async fn read_and_run(
     backend: &Backend,
     database: String,
@@ -207,7 +208,7 @@ pub(super) async fn read_and_run(
         Ok(Json(body)) => run(backend, database, of.shard, body, access).await,
         Err(rejection) if rejection.status() == StatusCode::PAYLOAD_TOO_LARGE => {
             let problem = format!(
-                "the request is longer than {SQL_BYTES_MAX} bytes: split it. Nothing was done"
+                "request is longer than {SQL_BYTES_MAX} bytes; split it. No changes were made"
             );
             refuse(StatusCode::PAYLOAD_TOO_LARGE, &problem)
         }
@@ -215,7 +216,7 @@ pub(super) async fn read_and_run(
     }
 }
 
-/// Has a transaction run, and tells what came of it.
+/// Runs a transaction and builds the response.
 pub(super) async fn run(
     backend: &Backend,
     database: String,
@@ -224,8 +225,8 @@ pub(super) async fn run(
     access: Access,
 ) -> Response {
     if body.once.is_some() && matches!(backend, Backend::Cluster(_)) {
-        let said =
-            "a proxy has each write done once by itself: leave \"once\" out. Nothing was done";
+        let said = "\"once\" is not allowed on a proxy, which already applies each write exactly once; \
+             no changes were made";
         return refuse(StatusCode::BAD_REQUEST, said);
     }
     let kind = match kind_of(&body, access) {
@@ -253,17 +254,19 @@ pub(super) async fn run(
 fn kind_of(body: &SqlBody, access: Access) -> Result<SqlKind, String> {
     if access == Access::Write {
         return match (body.consistency.is_some() || body.token.is_some(), &body.once) {
-            (true, _) => Err("\"consistency\" and \"token\" are for /query".to_owned()),
+            (true, _) => Err("\"consistency\" and \"token\" are valid only for /query".to_owned()),
             (false, Some(once)) => Ok(SqlKind::Once(once.read()?)),
             (false, None) => Ok(SqlKind::Write),
         };
     }
     if body.once.is_some() {
-        return Err("\"once\" is for /execute: a query may be sent as often as you like".to_owned());
+        return Err(
+            "\"once\" is valid only for /execute; queries are always safe to retry".to_owned()
+        );
     }
     Ok(SqlKind::Read(match (&body.token, body.consistency) {
         (Some(_), Some(_)) => {
-            return Err("give \"token\" or \"consistency\", not both".to_owned());
+            return Err("specify \"token\" or \"consistency\", not both".to_owned());
         }
         (Some(token), None) => Consistency::Since(read_token(token)?),
         (None, Some(ConsistencyBody::Linearizable)) => Consistency::Linearizable,
@@ -272,7 +275,7 @@ fn kind_of(body: &SqlBody, access: Access) -> Result<SqlKind, String> {
     }))
 }
 
-/// A token as text: the database's id, the shard's log, and the entry's index and term.
+/// Formats a consistency token as `database.log.index.term`.
 fn token(ShardId { database, log, .. }: ShardId, at: Position) -> String {
     format!("{:032x}.{}.{}.{}", database.0, log.0, at.index.0, at.term.0)
 }
@@ -286,17 +289,19 @@ fn read_token(text: &str) -> Result<Token, String> {
         Some(Token { database, log: LogId(log.parse().ok()?), at })
     };
     let shown: String = text.chars().take(80).collect();
-    read().ok_or_else(|| format!("'{shown}' is no token: give one as an answer has it"))
+    read().ok_or_else(|| {
+        format!("invalid consistency token '{shown}': use the \"token\" of an earlier response")
+    })
 }
 
 fn transaction(body: SqlBody) -> Result<Transaction, String> {
     let single = body.sql.map(|sql| StatementBody { sql, args: body.args });
     let statements: Vec<StatementBody> = single.into_iter().chain(body.statements).collect();
     if statements.is_empty() {
-        return Err("give \"sql\", or \"statements\" with at least one".to_owned());
+        return Err("missing SQL: specify \"sql\" or a non-empty \"statements\"".to_owned());
     }
     if statements.len() > STATEMENTS_MAX {
-        return Err(format!("a transaction has at most {STATEMENTS_MAX} statements"));
+        return Err(format!("a transaction can have at most {STATEMENTS_MAX} statements"));
     }
     let statements = statements.into_iter().map(statement).collect::<Result<_, _>>()?;
     Ok(Transaction { statements })
@@ -317,7 +322,7 @@ fn statement(body: StatementBody) -> Result<Statement, String> {
     Ok(Statement { sql, args, named })
 }
 
-/// A parameter as JSON says it.
+/// Converts a JSON parameter to an SQL value.
 fn value(given: serde_json::Value) -> Result<Value, String> {
     use serde_json::Value as Json;
     Ok(match given {
@@ -325,9 +330,9 @@ fn value(given: serde_json::Value) -> Result<Value, String> {
         Json::Bool(truth) => Value::Integer(i64::from(truth)),
         Json::Number(number) => match (number.as_i64(), number.as_f64()) {
             (Some(integer), _) => Value::Integer(integer),
-            // As a real it would be another number.
+            // Converting to a real would lose precision.
             (None, _) if number.is_u64() => {
-                return Err(format!("{number} is larger than a 64-bit integer: give it as text"));
+                return Err(format!("{number} is larger than a 64-bit integer; pass it as text"));
             }
             (None, Some(real)) => Value::Real(real),
             (None, None) => return Err(format!("{number} is neither a 64-bit integer nor a real")),
@@ -335,10 +340,11 @@ fn value(given: serde_json::Value) -> Result<Value, String> {
         Json::String(text) => Value::Text(text),
         Json::Object(object) => {
             let text = object.get("base64").and_then(Json::as_str).filter(|_| object.len() == 1);
-            let text = text.ok_or("an object as a parameter is {\"base64\": \"...\"}, a BLOB")?;
-            Value::Blob(BASE64.decode(text).map_err(|error| format!("base64: {error}"))?)
+            let text =
+                text.ok_or("an object parameter must be a BLOB of the form {\"base64\": \"...\"}")?;
+            Value::Blob(BASE64.decode(text).map_err(|error| format!("invalid base64: {error}"))?)
         }
-        Json::Array(_) => return Err("a list is no value of a parameter".to_owned()),
+        Json::Array(_) => return Err("an array is not a valid parameter value".to_owned()),
     })
 }
 
@@ -355,7 +361,7 @@ fn told(value: Value) -> serde_json::Value {
     match value {
         Value::Null => serde_json::Value::Null,
         Value::Integer(integer) => integer.into(),
-        // JSON has no infinities: told as SQLite's own text of them.
+        // JSON has no infinity, so use SQLite's text for it.
         Value::Real(real) if real.is_infinite() => json!(if real > 0.0 { "Inf" } else { "-Inf" }),
         Value::Real(real) => real.into(),
         Value::Text(text) => text.into(),
@@ -363,12 +369,13 @@ fn told(value: Value) -> serde_json::Value {
     }
 }
 
-/// As [`undone`], of the node itself.
+/// Like [`undone`], for an error from the local node.
 pub(super) fn failed(app: &App, error: &ShardError) -> Response {
     undone(&Backend::Node(app.clone()), &error.clone().into())
 }
 
-/// Each outcome has its status: nothing done (4xx, 503), done (200), and what is neither (504).
+/// Builds an error response. Its `outcome` field says whether the request was applied:
+/// `nothing-done`, `done` or `unknown`.
 fn undone(backend: &Backend, error: &Undone) -> Response {
     let (code, outcome) = match error {
         Undone::Shard(error) => outcome(error),
@@ -419,7 +426,7 @@ fn outcome(error: &ShardError) -> (StatusCode, &'static str) {
     }
 }
 
-/// One word for each error, for programs.
+/// The machine-readable `kind` of an error.
 pub(super) fn kind(error: &Undone) -> &'static str {
     let error = match error {
         Undone::Shard(error) => error,
@@ -477,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn a_real_is_the_number_that_was_sent_to_its_last_digit() {
+    fn reals_are_parsed_exactly() {
         for text in ["216.67000000000002", "0.9452706955539223"] {
             let sent = format!(r#"{{"sql": "SELECT ?", "args": [{text}]}}"#);
             let read = transaction(serde_json::from_str(&sent).unwrap()).unwrap();
@@ -486,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_read_back_and_nothing_else_is_one() {
+    fn token_round_trips_and_rejects_malformed_text() {
         let text = format!("{:032x}.7.12.3", u128::MAX - 5);
         let at = Position { index: Index(12), term: Term(3) };
         let database = DatabaseId(u128::MAX - 5);
@@ -498,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_has_one_statement_or_several_and_never_none() {
+    fn body_requires_at_least_one_statement() {
         let read = |text: &str| transaction(serde_json::from_str(text).unwrap());
         assert_eq!(read(r#"{"sql": "SELECT 1"}"#).unwrap().statements.len(), 1);
         let several = r#"{"statements": [{"sql": "a"}, {"sql": "b", "args": {"x": 1}}]}"#;

@@ -1,12 +1,13 @@
-//! `GET /status`: what a node knows of itself and the others, and, if asked, what it gathers from them.
+//! `GET /status`: the node's view of the cluster, optionally with statistics from all servers.
 //!
-//! | parameter | what is added |
+//! | Parameter | Added section |
 //! |---|---|
-//! | `db`, `db=NAME` | `shards`: owners and copies, quorums, and whether each can be written |
-//! | `latency=true` | `latency`: how long followers take to acknowledge |
-//! | `messages=true` | `messages`: what went over the links |
+//! | `db`, `db=NAME` | `shards`: owners, copies, quorums and write availability |
+//! | `latency=true` | `latency`: replication latency per follower |
+//! | `messages=true` | `messages`: traffic between servers |
 //!
-//! With any of them the node asks all servers; those that did not answer are in `unanswered`.
+//! Each parameter makes the node query all servers. Those that do not respond are listed in
+//! `unanswered`.
 
 use std::time::Duration;
 
@@ -22,10 +23,10 @@ use super::{App, refuse};
 use crate::gathered::{Gathered, Parts, Told};
 use crate::view::StatusView;
 
-/// How long the other servers are waited for.
+/// Timeout for the other servers' statistics.
 const GATHER_MAX_WAIT: Duration = Duration::from_secs(2);
 
-/// The parameters.
+/// The query parameters.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Asked {
@@ -41,7 +42,7 @@ pub(super) async fn serve(
     let asked = match asked {
         Ok(Query(asked)) => asked,
         Err(rejection) => {
-            let known = "there are db=NAME, db=, latency=true and messages=true";
+            let known = "valid parameters are db=NAME, db=, latency=true and messages=true";
             let problem = format!("{}; {known}", rejection.body_text());
             return refuse(StatusCode::BAD_REQUEST, &problem);
         }
@@ -59,7 +60,7 @@ async fn view(app: &App, parts: &Parts) -> Result<StatusView, Response> {
     let servers = match app.handle.command(command).await {
         Ok(Reply::Measured { servers }) => servers,
         Ok(Reply::Failed(CommandError::Busy)) => {
-            let busy = "too many ask for this at a time: ask again in a moment";
+            let busy = "too many concurrent statistics requests; try again shortly";
             return Err(refuse(StatusCode::SERVICE_UNAVAILABLE, busy));
         }
         Ok(_) | Err(_) => {
@@ -67,13 +68,14 @@ async fn view(app: &App, parts: &Parts) -> Result<StatusView, Response> {
             return Err(refuse(StatusCode::SERVICE_UNAVAILABLE, stopped));
         }
     };
-    // What the node itself knows is of after the answers.
+    // Read the local status after the responses, so that it is at least as new.
     let status = app.status().await?;
     let mut view = StatusView::new(&status, app.warnings.clone());
     if let Some(Some(name)) = &parts.shards
         && !view.databases.contains(name)
     {
-        let problem = format!("there is no database '{name}'; `quorate db list` lists them");
+        let problem =
+            format!("database '{name}' does not exist; run `quorate db list` to see all databases");
         return Err(refuse(StatusCode::NOT_FOUND, &problem));
     }
     view.gathered = match &status.configuration {

@@ -1,4 +1,4 @@
-//! TLS on the HTTP port: the certificate and its key, read anew when their files change.
+//! Server-side TLS. The certificate and key are reloaded when their files change.
 
 use std::fs;
 use std::io;
@@ -21,12 +21,12 @@ use tracing::{info, warn};
 
 use crate::exit::Failure;
 
-/// How often the files are looked at.
+/// Interval between checks for changed files.
 const LOOK: Duration = Duration::from_secs(5);
-/// Larger files are no certificates.
+/// Size limit for a certificate or key file.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// The certificate that is shown, and where it comes from.
+/// The current certificate and the files it is loaded from.
 #[derive(Debug)]
 pub(crate) struct Tls {
     files: Files,
@@ -40,12 +40,14 @@ struct Files {
     key: PathBuf,
 }
 
-/// By what a change of a file is noticed.
+/// Inode, modification time and size, used to detect a changed file.
 type Stamp = Option<(u64, i64, i64, u64)>;
 
-/// Agrees on keys with a client. To sign for it takes a millisecond, or several with a long RSA key, on the thread
-/// of the node and its links; when thousands come at once, as when another server has gone, all else has its turn
-/// between two of them.
+/// Performs a TLS handshake.
+///
+/// Signing takes a millisecond or more and runs on the same thread as the node and its links.
+/// Handshakes therefore take turns and yield in between, so that thousands of clients failing over
+/// at once do not starve the node.
 pub(crate) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
     tls: &TlsAcceptor,
     stream: S,
@@ -61,10 +63,10 @@ pub(crate) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 impl Tls {
-    /// Reads certificate and key.
+    /// Loads the certificate and key.
     ///
     /// # Errors
-    /// [`Failure::Usage`] naming the file and what is wrong with it.
+    /// [`Failure::Usage`] naming the file and the problem.
     pub(crate) fn load(certificate: &Path, key: &Path) -> Result<Arc<Self>, Failure> {
         let files = Files { certificate: certificate.to_owned(), key: key.to_owned() };
         let provider = Arc::new(ring::default_provider());
@@ -72,32 +74,33 @@ impl Tls {
         if let Ok(meta) = fs::metadata(key)
             && meta.permissions().mode() & 0o077 != 0
         {
-            warn!(file = %key.display(), "others on this machine can read the TLS key: chmod 600 ends that");
+            warn!(file = %key.display(), "TLS key is accessible to other users; restrict it with chmod 600");
         }
         Ok(Arc::new(Self { files, provider, shown: RwLock::new(Arc::new(shown)) }))
     }
 
-    /// What makes TLS of a connection.
+    /// Builds an acceptor that always presents the current certificate.
     ///
     /// # Errors
-    /// [`Failure::Refused`] if the library does not take its own defaults.
+    /// [`Failure::Refused`] if rustls rejects its default settings.
     pub(crate) fn acceptor(self: &Arc<Self>) -> Result<TlsAcceptor, Failure> {
         let config = ServerConfig::builder_with_provider(self.provider.clone())
             .with_safe_default_protocol_versions()
-            .map_err(|error| Failure::Refused(format!("TLS does not start: {error}")))?;
+            .map_err(|error| Failure::Refused(format!("cannot initialize TLS: {error}")))?;
         let mut config = config.with_no_client_auth().with_cert_resolver(self.clone());
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(TlsAcceptor::from(Arc::new(config)))
     }
 
-    /// Reads the files again whenever they change, or SIGHUP comes. If they are wrong, what was shown
-    /// before goes on being shown.
+    /// Spawns a task that reloads the files when they change and on SIGHUP. If they are invalid,
+    /// the previous certificate stays in use.
     ///
     /// # Errors
-    /// [`Failure::Refused`] if the system lets no signal be caught.
+    /// [`Failure::Refused`] if the signal handler cannot be installed.
     pub(crate) fn watch(self: &Arc<Self>) -> Result<(), Failure> {
-        let mut hangup = signal(SignalKind::hangup())
-            .map_err(|error| Failure::Refused(format!("signals cannot be caught: {error}")))?;
+        let mut hangup = signal(SignalKind::hangup()).map_err(|error| {
+            Failure::Refused(format!("cannot install signal handlers: {error}"))
+        })?;
         let tls = Arc::clone(self);
         tokio::spawn(async move {
             let mut seen = tls.stamps();
@@ -106,7 +109,7 @@ impl Tls {
                     () = tokio::time::sleep(LOOK) => false,
                     _ = hangup.recv() => true,
                 };
-                // A file system may take its time; the node's thread has none.
+                // File system calls can block, which must not stall the node's thread.
                 let tls = Arc::clone(&tls);
                 let looked = tokio::task::spawn_blocking(move || tls.look(seen, asked));
                 seen = looked.await.unwrap_or(seen);
@@ -115,10 +118,10 @@ impl Tls {
         Ok(())
     }
 
-    /// Reads the files if they are not as `seen`, or if it is `asked`; as they are now.
+    /// Reloads if the files differ from `seen` or `asked` is set, and returns their current stamps.
     ///
-    /// A renewal writes two files, one after the other: the pair is whole when both have changed, and
-    /// then it is looked at again.
+    /// A renewal writes the two files in turn. A reload in between fails, and the second write
+    /// triggers another.
     fn look(&self, seen: [Stamp; 2], asked: bool) -> [Stamp; 2] {
         let now = self.stamps();
         if asked || now != seen {
@@ -140,14 +143,12 @@ impl Tls {
             Ok(read) => {
                 let mut shown = self.shown.write().unwrap_or_else(PoisonError::into_inner);
                 if shown.cert != read.cert {
-                    info!(%certificate, "the certificate was renewed: new connections get this one");
+                    info!(%certificate, "TLS certificate reloaded");
                 }
                 *shown = Arc::new(read);
             }
             Err(problem) => {
-                warn!(
-                    "{problem}. The certificate of before stays in use until the files are right"
-                );
+                warn!(error = %problem, "TLS reload failed; keeping the previous certificate");
             }
         }
     }
@@ -160,7 +161,7 @@ impl ResolvesServerCert for Tls {
 }
 
 impl Files {
-    /// What is wrong is told with the flag and the file.
+    /// Loads the key pair. Errors name the flag and the file.
     fn read(&self, provider: &CryptoProvider) -> Result<CertifiedKey, String> {
         let (flag, file) = ("--tls-cert", self.certificate.as_path());
         let chain = certificates(file).map_err(|problem| named(flag, file, &problem))?;
@@ -168,13 +169,13 @@ impl Files {
         let key = key(key_file).map_err(|problem| named(key_flag, key_file, &problem))?;
         CertifiedKey::from_der(chain, key, provider).map_err(|error| match error {
             rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
-                let other = format!("it is not the key of the certificate in {}", file.display());
+                let other = format!("the key does not match the certificate in {}", file.display());
                 named(key_flag, key_file, &other)
             }
             rustls::Error::InvalidCertificate(problem) => {
-                named(flag, file, &format!("its first certificate cannot be read: {problem}"))
+                named(flag, file, &format!("cannot parse the first certificate: {problem}"))
             }
-            other => named(key_flag, key_file, &format!("the key cannot be used: {other}")),
+            other => named(key_flag, key_file, &format!("unusable key: {other}")),
         })
     }
 }
@@ -183,30 +184,32 @@ fn named(flag: &str, file: &Path, problem: &str) -> String {
     format!("{flag} {}: {problem}", file.display())
 }
 
-/// The certificates of a PEM file, in their order.
+/// Reads the certificates of a PEM file, in order.
 ///
 /// # Errors
-/// What is wrong with the file.
+/// A description of the problem.
 pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let content = content(file)?;
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&content).collect();
     match chain {
         Ok(chain) if chain.is_empty() => {
-            Err("there is no certificate in it: give a PEM file, with -----BEGIN CERTIFICATE-----"
+            Err("no certificate found: expected a PEM file with -----BEGIN CERTIFICATE-----"
                 .to_owned())
         }
         Ok(chain) => Ok(chain),
-        Err(error) => Err(format!("it is not a PEM file: {error}")),
+        Err(error) => Err(format!("not a PEM file: {error}")),
     }
 }
 
 fn key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
     let content = zeroize::Zeroizing::new(content(file)?);
     PrivateKeyDer::from_pem_slice(&content).map_err(|error| match error {
-        pem::Error::NoItemsFound => "there is no private key in it that can be used: give a PEM \
-             file, with -----BEGIN PRIVATE KEY-----, that is not encrypted"
-            .to_owned(),
-        error => format!("it is not a PEM file: {error}"),
+        pem::Error::NoItemsFound => {
+            "no private key found: expected an unencrypted PEM file with -----BEGIN PRIVATE \
+             KEY-----"
+                .to_owned()
+        }
+        error => format!("not a PEM file: {error}"),
     })
 }
 
@@ -214,7 +217,8 @@ fn content(file: &Path) -> Result<Vec<u8>, String> {
     let read = || {
         let meta = fs::metadata(file)?;
         if meta.len() > FILE_BYTES_MAX {
-            let problem = format!("it has {} bytes: certificates and keys are small", meta.len());
+            let problem =
+                format!("file is too large for a certificate or key ({} bytes)", meta.len());
             return Err(io::Error::other(problem));
         }
         fs::read(file)

@@ -1,7 +1,7 @@
-//! The end of a connection whose client does not take what it is sent.
+//! Write timeout for HTTP connections.
 //!
-//! A client that asks on and on and reads no answer costs nothing but a place, and all places together are
-//! the port: the time for a request's head does not run while an answer is on its way.
+//! Without it, clients that never read their responses could hold every connection slot, because
+//! the header timeout does not run while a response is being sent.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -9,11 +9,12 @@ use std::time::Duration;
 use tokio::io::AsyncWrite;
 use tokio_io_timeout::TimeoutWriter;
 
-/// Who takes nothing for so long, while something is on its way to him, is let go; as on the port for
-/// Quorate's own clients.
+/// A client that reads nothing for this long while data is pending is disconnected. Also used on
+/// the client port.
 pub(crate) const UNREAD_MAX_WAIT: Duration = Duration::from_secs(15);
 
-/// A connection on which a write fails that gets nowhere for so long. Whoever reads slowly is served on.
+/// A stream whose writes fail after `max_wait` without progress. A slow but steady reader is not
+/// affected.
 pub(super) type Unread<S> = Pin<Box<TimeoutWriter<S>>>;
 
 /// Wraps `stream` so that a write fails after `max_wait` without progress.
@@ -32,7 +33,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn whoever_reads_slowly_is_served_and_whoever_reads_nothing_is_not() {
+    async fn slow_reader_succeeds_and_stalled_reader_times_out() {
         let max_wait = Duration::from_secs(1);
         let (near, mut far) = tokio::io::duplex(10);
         let mut near = with_write_timeout(near, max_wait);

@@ -1,4 +1,4 @@
-//! `/users`: who may use the cluster, for admins.
+//! `/users`: user and token management for admins.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -19,59 +19,59 @@ use super::body::Given;
 use super::databases::in_no_cluster;
 use super::{App, barrier, refuse};
 
-/// How long a token may be good, at most: a hundred years.
+/// Maximum token lifetime: 100 years.
 pub(crate) const EXPIRES_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// The body of `POST /users`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "todo", rename_all = "kebab-case", deny_unknown_fields)]
 pub(crate) enum UserRequest {
-    /// A new one.
+    /// Create a user.
     Add {
-        /// Its name.
+        /// User name.
         user: String,
-        /// What it may do.
+        /// The user's role.
         role: UserRole,
-        /// Its password; without it, it needs a token.
+        /// Optional password. Without one, the user needs a token.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         password: Option<Password>,
     },
-    /// It goes, with all its tokens.
+    /// Drop a user and all of the user's tokens.
     Drop {
-        /// Its name.
+        /// User name.
         user: String,
     },
-    /// It may do more, or less.
+    /// Change a user's role.
     SetRole {
-        /// Its name.
+        /// User name.
         user: String,
-        /// What it may do.
+        /// The new role.
         role: UserRole,
     },
-    /// It gets another password.
+    /// Set or remove a user's password.
     SetPassword {
-        /// Its name.
+        /// User name.
         user: String,
-        /// The password; without it, it has none any more.
+        /// The new password; omit it to remove the password.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         password: Option<Password>,
     },
-    /// It gets another token.
+    /// Create a token.
     AddToken {
-        /// Its name.
+        /// User name.
         user: String,
-        /// What the token is called; made up if not given.
+        /// Token name. Generated if omitted.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         name: Option<String>,
-        /// In how many seconds it is worth nothing any more; never, if not given.
+        /// Lifetime in seconds. If omitted, the token never expires.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         expires_seconds: Option<u64>,
     },
-    /// A token is worth nothing any more, on all servers.
+    /// Revoke a token on all servers.
     DropToken {
-        /// Its name.
+        /// User name.
         user: String,
-        /// What the token is called.
+        /// Token name.
         name: String,
     },
 }
@@ -89,44 +89,44 @@ impl UserRequest {
     }
 }
 
-/// The answer of `POST /users`.
+/// The response of `POST /users`.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct UserAnswer {
-    /// What came of it.
+    /// The outcome of the change.
     #[serde(flatten)]
     pub(crate) change: ChangeAnswer,
-    /// The token that was made. It is told this once.
+    /// The new token. It cannot be retrieved again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) token: Option<String>,
-    /// What the token is called.
+    /// The new token's name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) name: Option<String>,
 }
 
-/// One user, in the answer of `GET /users`.
+/// A user in the response of `GET /users`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct UserView {
-    /// Its name.
+    /// User name.
     pub(crate) user: String,
-    /// What it may do.
+    /// The user's role.
     pub(crate) role: UserRole,
-    /// Whether it has a password.
+    /// Whether the user has a password.
     pub(crate) password: bool,
-    /// Its tokens.
+    /// The user's tokens.
     pub(crate) tokens: Vec<TokenView>,
 }
 
-/// One token of a user, as far as it is told.
+/// A token's metadata, without the secret.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct TokenView {
-    /// What it is called.
+    /// Token name.
     pub(crate) name: String,
-    /// When it was made, in seconds since 1970.
+    /// Creation time in Unix seconds.
     pub(crate) made: u64,
-    /// From when on it is worth nothing, in seconds since 1970.
+    /// Expiry time in Unix seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) expires: Option<u64>,
-    /// Whether that is now.
+    /// Whether the token has expired.
     pub(crate) expired: bool,
 }
 
@@ -158,8 +158,8 @@ pub(super) async fn change(
     Extension(who): Extension<Who>,
     Given(request): Given<UserRequest>,
 ) -> Response {
-    // A password does not print.
-    tracing::info!(by = who.name(), ?request, "a change of users is asked for");
+    // `Password` is redacted in `Debug` output.
+    tracing::info!(by = who.name(), ?request, "user change requested");
     let Some(configuration) = app.handle.configuration() else { return in_no_cluster() };
     let user = request.user().to_owned();
     if let UserRequest::AddToken { name, .. } = &request {
@@ -167,7 +167,7 @@ pub(super) async fn change(
         for token in over {
             let change = UserChange::DropToken { name: token };
             let command = ConfigCommand::User { name: user.clone(), change };
-            // Should it fail, the new one says why it cannot be added.
+            // If this fails, adding the new token reports the conflict.
             let _ = app.handle.command(Command::Change(command)).await;
         }
     }
@@ -182,7 +182,7 @@ pub(super) async fn change(
     Json(UserAnswer { change, token, name }).into_response()
 }
 
-/// A change of the document, and the token that it makes good, with its name.
+/// A user change and, for `AddToken`, the new token and its name.
 struct Made {
     change: UserChange,
     token: Option<(String, String)>,
@@ -213,7 +213,8 @@ async fn of(
     Ok(Made { change, token: None })
 }
 
-/// Tokens that have expired and are in the way of a new one, by their name or because there are so many.
+/// Expired tokens that block a new one, because they have its name or the user is at the token
+/// limit.
 fn expired(user: Option<&std::sync::Arc<User>>, name: Option<&str>) -> Vec<String> {
     let Some(user) = user else { return Vec::new() };
     let now = now();
@@ -223,12 +224,12 @@ fn expired(user: Option<&std::sync::Arc<User>>, name: Option<&str>) -> Vec<Strin
     names.cloned().collect()
 }
 
-/// Seconds since 1970.
+/// The current time in Unix seconds.
 fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
-/// The first of `token-1`, `token-2` … that the user does not have.
+/// The first unused name among `token-1`, `token-2`, ….
 fn free_name(user: Option<&std::sync::Arc<User>>) -> String {
     let taken = |name: &String| user.is_some_and(|user| user.tokens.contains_key(name));
     let mut names = (1..).map(|number: u32| format!("token-{number}"));
@@ -237,12 +238,12 @@ fn free_name(user: Option<&std::sync::Arc<User>>) -> String {
 
 fn new_token(name: String, expires_seconds: Option<u64>) -> Result<Made, (StatusCode, String)> {
     if expires_seconds.is_some_and(|seconds| seconds == 0 || seconds > EXPIRES_MAX.as_secs()) {
-        let problem = "\"expires_seconds\" is 1 to 3153600000, a hundred years; leave it out for a \
-                       token that does not expire";
+        let problem = "\"expires_seconds\" must be between 1 and 3153600000 (100 years); omit it for a \
+             token that does not expire";
         return Err((StatusCode::BAD_REQUEST, problem.to_owned()));
     }
     let (token, hash) = access::generate().map_err(|error| {
-        let problem = format!("the operating system gives no randomness: {error}");
+        let problem = format!("the OS random number generator failed: {error}");
         (StatusCode::INTERNAL_SERVER_ERROR, problem)
     })?;
     let made = now();
@@ -262,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_never_prints_its_password() {
+    fn request_debug_output_redacts_password() {
         let text = r#"{"todo": "add", "user": "ada", "role": "admin", "password": "do-not-print"}"#;
         let request: UserRequest = serde_json::from_str(text).unwrap();
         assert!(!format!("{request:?}").contains("do-not-print"), "{request:?}");
@@ -273,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_without_a_name_gets_the_first_that_is_free() {
+    fn unnamed_token_gets_first_unused_name() {
         let token = AccessToken { hash: TokenHash([0; 32]), made: 0, expires: None };
         let tokens = ["token-1", "token-3", "ci"].map(|name| (name.to_owned(), token));
         let user = User { role: UserRole::Reader, password: None, tokens: tokens.into() };
@@ -284,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_that_have_expired_make_way_for_a_new_one() {
+    fn expired_tokens_are_dropped_when_blocking_a_new_one() {
         let token = |expires| AccessToken { hash: TokenHash([0; 32]), made: 0, expires };
         let tokens = [("ci", Some(5)), ("old", Some(6)), ("new", Some(u64::MAX)), ("always", None)];
         let tokens = tokens.map(|(name, expires)| (name.to_owned(), token(expires)));
@@ -298,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_expires_between_now_and_in_a_hundred_years() {
+    fn token_lifetime_is_bounded() {
         for wrong in [0, EXPIRES_MAX.as_secs() + 1, u64::MAX] {
             assert!(new_token("t".to_owned(), Some(wrong)).is_err());
         }
@@ -308,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_with_a_token_is_read_back() {
+    fn response_with_token_round_trips() {
         let change = ChangeAnswer::Done { version: 3, pending: Vec::new() };
         let told = UserAnswer { change, token: Some("x".to_owned()), name: Some("t".to_owned()) };
         let text = serde_json::to_string(&told).unwrap();

@@ -1,4 +1,4 @@
-//! `POST /db/{db}/verify`: whether all copies of a shard are the same at one position.
+//! `POST /db/{db}/verify`: compares the content hashes of a shard's copies at one log position.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,42 +16,42 @@ use super::App;
 use super::body::GivenOrDefault;
 use super::sql::{OfShard, failed};
 
-/// How long the copies are waited for, unless the request says otherwise, and at most.
+/// Default and maximum time to wait for the hashes.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
-/// The body of `/verify`; it may be left out.
+/// The optional body of `/verify`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct VerifyBody {
-    /// How long the copies are waited for, in milliseconds.
+    /// Timeout in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) timeout_ms: Option<u64>,
 }
 
-/// What the copies of a shard are at one position.
+/// The result of comparing a shard's copies.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct Comparison {
-    /// The shard.
+    /// Shard name.
     pub(crate) shard: String,
-    /// Whether all of them answered, and the same.
+    /// Whether every copy responded with the same hash.
     pub(crate) equal: bool,
-    /// Each copy, by server.
+    /// The copies, by server name.
     pub(crate) copies: BTreeMap<String, CopyView>,
 }
 
-/// One copy.
+/// The result for one copy.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct CopyView {
-    /// `master` or `replica`, in this database.
+    /// The server's role in this database: `master` or `replica`.
     pub(crate) role: String,
-    /// How far the configuration takes it to be.
+    /// The copy's status in the cluster configuration.
     pub(crate) status: String,
-    /// The entry of the shard's log that the content stands at.
+    /// The log index at which the copy was hashed.
     pub(crate) lsn: Option<u64>,
-    /// The hash of the content, in hexadecimal digits.
+    /// The content hash in hexadecimal.
     pub(crate) hash: Option<String>,
-    /// `equal`, `DIFFERENT`, or `no answer` and why.
+    /// `equal`, `DIFFERENT`, or `no answer` followed by the reason.
     pub(crate) verdict: String,
 }
 
@@ -103,7 +103,7 @@ fn comparison(
     Comparison { shard, equal: equal && right.is_some(), copies: copies.collect() }
 }
 
-/// What more than half of those that answered are.
+/// The hash reported by more than half of the responding copies.
 fn right(copies: &[CopyHash]) -> Option<&ContentHash> {
     let told: Vec<&ContentHash> = copies.iter().filter_map(|c| c.hashed.as_ref().ok()).collect();
     let count = |hash: &ContentHash| told.iter().filter(|other| ***other == *hash).count();
@@ -147,7 +147,7 @@ mod tests {
             Some(byte) => Ok(ContentHash { at, hash: [*byte; 32] }),
             None => Err(NoHash::OutOfReach),
         };
-        // Without a configuration they go by their first digits.
+        // Without a configuration, nodes are named by the first digits of their IDs.
         let nodes = (1..).map(|number| NodeId(number << 120));
         nodes.zip(hashes).map(|(node, hash)| CopyHash { node, hashed: hashed(hash) }).collect()
     }
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn the_many_are_right_and_of_two_that_differ_nobody_knows() {
+    fn majority_hash_decides_and_tie_marks_both_different() {
         let (equal, all) = verdicts(&[Some(1), Some(1), Some(1)]);
         assert!(equal && all.iter().all(|verdict| verdict == "equal"), "{all:?}");
         let (equal, one) = verdicts(&[Some(1), Some(2), Some(1)]);
@@ -168,7 +168,7 @@ mod tests {
         assert!(!equal);
         assert_eq!(two.iter().filter(|verdict| *verdict == "DIFFERENT").count(), 2);
         let (equal, gone) = verdicts(&[Some(1), None, Some(1)]);
-        assert!(!equal && gone.iter().any(|v| v == "no answer: not in reach"), "{gone:?}");
+        assert!(!equal && gone.iter().any(|v| v == "no answer: unreachable"), "{gone:?}");
         assert!(!verdicts(&[None]).0);
         assert!(!verdicts(&[]).0);
     }

@@ -1,5 +1,5 @@
-//! A database's configuration as it is written: OrientDB's JSON, which the reader of `quorate-io`
-//! takes back.
+//! Serializes a database's configuration in OrientDB's JSON format, which `quorate-io` can parse
+//! back.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use quorate_core::configuration::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The whole file, its keys in the order of OrientDB's own.
+/// The whole configuration file, with keys in OrientDB's order.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Written {
@@ -24,13 +24,13 @@ pub(crate) struct Written {
     clusters: BTreeMap<String, WrittenShard>,
 }
 
-/// What the file says of a data centre.
+/// One entry of `dataCenters`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 struct WrittenCenter {
     servers: Vec<String>,
 }
 
-/// What the file says of one shard.
+/// One entry of `clusters`, OrientDB's term for shards.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct WrittenShard {
@@ -46,7 +46,7 @@ struct WrittenShard {
     read_your_writes: Option<bool>,
 }
 
-/// A number or a word.
+/// A quorum: a number, `majority` or `all`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 enum Quorum {
@@ -55,7 +55,7 @@ enum Quorum {
 }
 
 impl Written {
-    /// `rules` as a file, with the version of the configuration that they are from.
+    /// Converts `rules`, taken from this `version` of the cluster configuration.
     pub(crate) fn of(rules: &DatabaseRules, version: u64) -> Self {
         let settings = &rules.settings;
         let mode = match settings.execution_mode {
@@ -92,7 +92,7 @@ impl Written {
         }
     }
 
-    /// What differs in `after`, but for the version: each key with the value before and after.
+    /// Lists each key that differs in `after`, with its old and new value. Ignores the version.
     pub(crate) fn changes(&self, after: &Self) -> Vec<String> {
         let mut changes = Vec::new();
         let (before, after) =
@@ -103,7 +103,7 @@ impl Written {
     }
 }
 
-/// Goes down where both are objects; elsewhere says what differs.
+/// Recursively collects the differences between two JSON values.
 fn differ(
     path: &str,
     before: &serde_json::Value,
@@ -126,10 +126,10 @@ fn differ(
         return;
     }
     let shown = |value: &Value| match value {
-        Value::Null => "not said".to_owned(),
+        Value::Null => "not set".to_owned(),
         other => other.to_string(),
     };
-    changes.push(format!("{path}: {}, before {}", shown(after), shown(before)));
+    changes.push(format!("{path}: {} (was {})", shown(after), shown(before)));
 }
 
 fn shard(rules: &ShardRules) -> WrittenShard {
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_back_as_the_same_rules() {
+    fn serialized_config_parses_to_same_rules() {
         let files = [
             "{}",
             r#"{"autoDeploy": false, "executionMode": "asynchronous", "readQuorum": 2,
@@ -185,14 +185,14 @@ mod tests {
     }
 
     #[test]
-    fn changes_name_the_key_and_the_value_before_and_after() {
+    fn changes_list_key_with_old_and_new_value() {
         let before = Written::of(&read(r#"{"clusters": {"usa": {"servers": ["a"]}}}"#), 3);
         let after = Written::of(&read(r#"{"writeQuorum": "all", "clusters": {"usa": {}}}"#), 4);
         assert_eq!(
             before.changes(&after),
             [
-                "clusters.usa.servers: not said, before [\"a\"]",
-                "writeQuorum: \"all\", before \"majority\"",
+                "clusters.usa.servers: not set (was [\"a\"])",
+                "writeQuorum: \"all\" (was \"majority\")",
             ]
         );
         assert_eq!(before.changes(&before), Vec::<String>::new());

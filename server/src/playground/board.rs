@@ -1,4 +1,4 @@
-//! What is known at the moment, for whoever shows it; filled by the nodes, the writer and the observer.
+//! State shared between the playground's nodes, writer and observer, and shown by the display.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,73 +12,73 @@ use super::DATABASE;
 use super::nodes::Process;
 use crate::shell::Used;
 
-/// Events that are kept.
+/// Number of events kept.
 const EVENTS_MAX: usize = 200;
-/// A write that takes at least so long is a stall.
+/// A write that takes at least this long counts as a stall.
 pub(super) const STALL: Duration = Duration::from_millis(50);
 
-/// One node, as it is shown.
+/// The displayed state of one node.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Row {
     pub(super) name: String,
     pub(super) process: Process,
-    /// What the configuration says of the server; `None`: it is not in it.
+    /// Whether the server is online according to the layout. `None` if it is not a member.
     pub(super) online: Option<bool>,
-    /// Its copy of the database; `None`: it has none.
+    /// Status of its copy of the database, if it has one.
     pub(super) copy: Option<CopyStatus>,
     pub(super) owns: bool,
-    /// The writer is connected to it.
+    /// The writer is connected to this node.
     pub(super) used: bool,
-    /// The last entry of the log that its copy holds.
+    /// Index of the last entry applied to its copy.
     pub(super) lsn: Option<u64>,
 }
 
-/// What the writer has met.
+/// The writer's statistics.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub(super) struct Tally {
-    /// Writes that were acknowledged.
+    /// Acknowledged writes.
     pub(super) written: u64,
-    /// Writes that failed, and how the last one did.
+    /// Failed writes. The next field holds the last error.
     pub(super) errors: u64,
     pub(super) last_error: Option<String>,
-    /// Answers that there is no quorum: nothing was done, and it was tried again.
+    /// Attempts that were rejected for lack of a quorum and then retried.
     pub(super) refused: u64,
-    /// The last time that a write took long, and the longest that one took.
+    /// Duration of the last stall. The next field holds the slowest write.
     pub(super) last_stall: Duration,
     pub(super) longest: Duration,
-    /// Rows that were read back, of how many that had been acknowledged.
+    /// Rows found by the last read-back, out of `expected` acknowledged ones.
     pub(super) found: u64,
     pub(super) expected: u64,
-    /// Acknowledged and not there.
+    /// Acknowledged writes that are missing.
     pub(super) lost: u64,
-    /// There more than once.
+    /// Writes that were applied more than once.
     pub(super) twice: u64,
 }
 
-/// Something that happened to a node, from which on time is taken.
+/// An injected fault, recorded to measure the failover time.
 #[derive(Clone, PartialEq, Debug)]
 struct Blow {
     node: String,
     at: Instant,
 }
 
-/// All of it.
+/// Everything that the playground displays.
 pub(super) struct State {
     pub(super) rows: Vec<Row>,
     pub(super) tally: Tally,
-    /// What has happened, and when, the newest last.
+    /// Events with their time since the start, oldest first.
     pub(super) events: VecDeque<(Duration, String)>,
-    /// When the writes that are not answered yet were begun.
+    /// Start time of each lane's in-flight write.
     pub(super) waiting: Vec<Option<Instant>>,
     used: Option<Used>,
     owner: Option<NodeId>,
     blows: Vec<Blow>,
 }
 
-/// The state, and since when.
+/// The shared state and the playground's start time.
 pub(super) struct Board {
     pub(super) began: Instant,
-    /// Events are printed as they happen.
+    /// Print events as they happen (script mode).
     echo: bool,
     state: Mutex<State>,
 }
@@ -106,17 +106,17 @@ impl Board {
         Self { began: Instant::now(), echo, state: Mutex::new(state) }
     }
 
-    /// Whoever panicked while he wrote has left numbers, and no half-made structure.
+    /// Ignores poisoning: a panic cannot leave these counters in an unusable state.
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Something has happened.
+    /// Records an event.
     pub(super) fn tell(&self, text: impl Into<String>) {
         self.note(&mut self.lock(), text.into());
     }
 
-    /// Something went wrong.
+    /// Records an error.
     pub(super) fn failed(&self, problem: &str) {
         let mut state = self.lock();
         state.tally.errors += 1;
@@ -135,14 +135,14 @@ impl Board {
         state.events.push_back((at, text));
     }
 
-    /// A node was made to fail: what follows is timed from now on.
+    /// Records a fault on `node`, from which the next failover is timed.
     pub(super) fn blow(&self, node: &str) {
         let mut state = self.lock();
         state.blows.retain(|blow| blow.node != node);
         state.blows.push(Blow { node: node.to_owned(), at: Instant::now() });
     }
 
-    /// What the writer's client knows now.
+    /// Updates the state from the writer's view of the cluster and records what changed.
     pub(super) fn seen(&self, view: &View) {
         let mut state = self.lock();
         let shard = view.layout.shard(DATABASE, None);
@@ -171,7 +171,7 @@ impl Board {
             state.owner = owner;
         }
         match &mut state.used {
-            // Mostly for a moment; that nobody is there is seen from what the writes wait.
+            // Usually brief. A longer outage shows up as write latency.
             _ if view.using.is_none() => {}
             Some(used) => {
                 news.extend(used.follow(view).map(|said| format!("writer: {said}")));
@@ -184,7 +184,7 @@ impl Board {
     }
 }
 
-/// What is worth telling of a node.
+/// Describes the changes in a node's status.
 fn changes(row: &Row, online: Option<bool>, copy: Option<CopyStatus>) -> Vec<String> {
     let mut news = Vec::new();
     let name = &row.name;
@@ -193,16 +193,16 @@ fn changes(row: &Row, online: Option<bool>, copy: Option<CopyStatus>) -> Vec<Str
             news.push(format!("{name} is AWAY and still counts towards the quorum"))
         }
         (Some(false), Some(true)) => news.push(format!("{name} is ONLINE again")),
-        (Some(_), None) => news.push(format!("{name} is no longer a server of the cluster")),
+        (Some(_), None) => news.push(format!("{name} is no longer a cluster member")),
         (None, Some(_)) if row.copy.is_some() || row.lsn.is_some() => {
-            news.push(format!("{name} is a server of the cluster again"));
+            news.push(format!("{name} rejoined the cluster"));
         }
         _ => {}
     }
     if let (Some(before), Some(now)) = (row.copy, copy)
         && before != now
     {
-        news.push(format!("the copy of {name} is {now}"));
+        news.push(format!("the copy on {name} is {now}"));
     }
     news
 }
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changes_is_told_once_and_an_owner_with_the_time_since_the_blow() {
+    fn changes_are_reported_once_with_failover_time() {
         let board = Board::new(vec!["n1".to_owned(), "n2".to_owned()], 1, false);
         let online = CopyStatus::Online;
         board.seen(&view(1, 1, 0, online));
@@ -262,20 +262,20 @@ mod tests {
             said[0].starts_with("n2 became the owner of demo after ") && said[0].ends_with(" ms"),
             "{said:?}"
         );
-        assert_eq!(said[1], "writer: n1 is gone; using n2 now");
+        assert_eq!(said[1], "writer: n1 is unavailable; now using n2");
         board.seen(&view(2, 2, 1, CopyStatus::Synchronizing));
         let said = told(&board);
         assert_eq!(
             said,
-            ["n1 is AWAY and still counts towards the quorum", "the copy of n1 is SYNCHRONIZING"]
+            ["n1 is AWAY and still counts towards the quorum", "the copy on n1 is SYNCHRONIZING"]
         );
-        // No blow was dealt to n2: nothing is timed.
+        // No fault was injected into n2, so there is no failover time.
         board.seen(&view(1, 2, 0, online));
         assert!(told(&board).contains(&"n1 became the owner of demo".to_owned()));
     }
 
     #[test]
-    fn events_are_kept_up_to_a_bound() {
+    fn event_history_is_bounded() {
         let board = Board::new(Vec::new(), 0, false);
         for number in 0..=EVENTS_MAX {
             board.tell(number.to_string());

@@ -1,4 +1,4 @@
-//! A cluster to play with: its nodes, a database, and a user for the writer.
+//! Sets up the playground's cluster: nodes, a database, and a user for the writer.
 
 use std::fs;
 use std::io::Write as _;
@@ -21,17 +21,17 @@ use crate::exit::Failure;
 use crate::http::{ChangeAnswer, DatabaseRequest, UserAnswer, UserRequest};
 use crate::view::{ServerHealth, StatusView};
 
-/// How long the nodes may take to become one cluster.
+/// Timeout for the nodes to form a cluster.
 const FORM_MAX: Duration = Duration::from_secs(60);
-/// How long one answer may take.
+/// Timeout for one status request.
 const ANSWER_MAX: Duration = Duration::from_secs(1);
-/// The user that the writer is.
+/// The writer's user name.
 const USER: &str = "playground";
 
-/// Starts so many nodes in a directory, and waits until they are one cluster.
+/// Starts `count` nodes in `dir` and waits until they form a cluster.
 ///
 /// # Errors
-/// Why not; [`Failure::Killed`] if it is `over` before.
+/// A node failed or the cluster did not form in time; [`Failure::Killed`] if `over` is set first.
 pub(super) fn start(dir: &Path, count: usize, over: &AtomicBool) -> Result<Vec<Node>, Failure> {
     let mut nodes = made(dir, count)?;
     for node in &mut nodes {
@@ -55,8 +55,8 @@ pub(super) fn start(dir: &Path, count: usize, over: &AtomicBool) -> Result<Vec<N
             _ if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(50)),
             Ok(_) => {
                 return Err(Failure::Refused(format!(
-                    "the nodes have not become one cluster in {} s; their logs are in {} (with --dir they \
-                     stay there)",
+                    "the nodes did not form a cluster within {} s; their logs are in {} (use \
+                     --dir to keep them)",
                     FORM_MAX.as_secs(),
                     dir.display()
                 )));
@@ -74,10 +74,11 @@ fn is_whole(view: &StatusView, count: usize) -> bool {
         && view.coordinator.is_some()
 }
 
-/// Nodes that have not been started: they know each other by a list, and speak over the loopback address.
+/// Writes the configuration and returns the nodes, not yet started. They find each other through a
+/// static member list on loopback.
 fn made(dir: &Path, count: usize) -> Result<Vec<Node>, Failure> {
     let unwritten = |error: std::io::Error| {
-        Failure::Storage(format!("{} cannot be written: {error}", dir.display()))
+        Failure::Storage(format!("cannot write to {}: {error}", dir.display()))
     };
     let ports = ports::free(3 * count)?;
     let (password, config) = (dir.join("password"), dir.join("hazelcast.xml"));
@@ -88,7 +89,9 @@ fn made(dir: &Path, count: usize) -> Result<Vec<Node>, Failure> {
     fs::write(&config, members(&ports[..count])).map_err(unwritten)?;
     let text = |path: &Path| {
         let text = path.to_str().map(str::to_owned);
-        text.ok_or_else(|| Failure::Usage(format!("--dir {}: it is no text", dir.display())))
+        text.ok_or_else(|| {
+            Failure::Usage(format!("--dir {}: the path is not valid UTF-8", dir.display()))
+        })
     };
     let (password, config) = (text(&password)?, text(&config)?);
     let node = |at: usize| {
@@ -101,7 +104,7 @@ fn made(dir: &Path, count: usize) -> Result<Vec<Node>, Failure> {
             ("--port", port.to_string()),
             ("--http", http.to_string()),
             ("--client", client.to_string()),
-            // None of them founds a cluster of its own while another is slow to start.
+            // Keeps a node from settling on a cluster of its own while another is slow to start.
             ("--expect", count.to_string()),
         ];
         let args = args.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect();
@@ -111,7 +114,9 @@ fn made(dir: &Path, count: usize) -> Result<Vec<Node>, Failure> {
 }
 
 fn random() -> Result<String, Failure> {
-    crate::token::random_hex().map_err(|error| Failure::Refused(format!("no randomness: {error}")))
+    crate::token::random_hex().map_err(|error| {
+        Failure::Refused(format!("the OS random number generator failed: {error}"))
+    })
 }
 
 fn members(ports: &[u16]) -> String {
@@ -124,15 +129,15 @@ fn members(ports: &[u16]) -> String {
     )
 }
 
-/// Makes the database and the writer's user; how a client connects as it.
+/// Creates the database and the writer's user, and returns client options for that user.
 ///
 /// # Errors
-/// Why not.
+/// One of the admin requests failed.
 pub(super) fn furnish(nodes: &[Node]) -> Result<Options, Failure> {
     let client = Client::find(&Target::of(&nodes[0].data))?;
     let request = DatabaseRequest::Create { name: DATABASE.to_owned(), config: None };
     changed(client.post::<ChangeAnswer>("/admin/db", &request)?)?;
-    // The first user has to be an admin; nobody can be that one, for it has neither password nor token.
+    // The first user must be an admin. This one has no password or token, so it cannot be used.
     for (user, role) in [("admin", UserRole::Admin), (USER, UserRole::Writer)] {
         let request = UserRequest::Add { user: user.to_owned(), role, password: None };
         changed(client.post::<UserAnswer>("/users", &request)?.change)?;
@@ -153,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_members_of_a_playground_are_read_by_a_node() {
+    fn generated_member_list_is_valid_configuration() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("hazelcast.xml");
         fs::write(&file, members(&[1, 2])).unwrap();

@@ -1,11 +1,5 @@
-//! `quorate playground`: nodes on this machine, a running writer, and a person who kills the nodes.
-//!
-//! ```text
-//! plan       what is done to the nodes: a script, or one step a key
-//! nodes      the processes · ports where they listen · cluster how they become one, with a database
-//! writer     the application: it writes, and reads back · observer looks at the cluster
-//! board      what is known at the moment · screen shows it · terminal keys
-//! ```
+//! `quorate playground`: runs a local cluster with a continuous writer, and lets the user kill,
+//! freeze and restart its nodes, interactively or from a script.
 
 mod board;
 mod cluster;
@@ -39,24 +33,24 @@ pub(crate) use plan::Plan;
 use plan::Step;
 use writer::Writer;
 
-/// The name of the database.
+/// Name of the playground's database.
 const DATABASE: &str = "demo";
-/// How often nodes, signals and the script are looked after.
+/// Polling interval for nodes and signals while a script waits.
 const TICK: Duration = Duration::from_millis(20);
-/// How often a script says how things stand.
+/// Interval between status lines in script mode.
 const STATUS_EVERY: Duration = Duration::from_secs(1);
-/// How long the writes that are under way may take at the end: of a script, whose nodes may just have
-/// come back; and where a person waits.
+/// Time allowed for in-flight writes at exit. It is longer after a script, whose nodes may have
+/// just restarted, than in interactive mode.
 const END_OF_SCRIPT: Duration = Duration::from_secs(30);
 const END_OF_SCREEN: Duration = Duration::from_secs(3);
 
-/// `quorate playground`.
+/// Runs `quorate playground`.
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let count = usize::from(args.nodes);
     if let Some(plan) = args.script.as_ref().filter(|plan| plan.highest() > count) {
         let highest = plan.highest();
         return Err(Failure::Usage(format!(
-            "--script: there is no node {highest}, with --nodes {count}"
+            "--script refers to node {highest}, but --nodes is {count}"
         )));
     }
     if args.script.is_none() {
@@ -72,22 +66,23 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         Some(plan) => playground.follow(plan),
         None => terminal::run(&mut playground),
     };
-    // Who ends a screen may have killed all nodes before, and who interrupts does not want to wait.
+    // An interactive user may have killed all nodes, and an interrupted run should exit quickly.
     let strict = args.script.is_some() && ended.is_ok();
     let tally = playground.end(if strict { END_OF_SCRIPT } else { END_OF_SCREEN }, strict);
-    // The nodes have ended: nothing writes there any more.
+    // The nodes have exited, so the directory can be removed.
     drop(place);
     let summed_up = sum_up(&tally);
     ended?;
     summed_up
 }
 
-/// SIGINT, SIGTERM and the end of the terminal end it in good order.
+/// Sets `over` on SIGINT, SIGTERM or SIGHUP, which triggers a graceful exit.
 fn listen(runtime: &Runtime, over: &Arc<AtomicBool>) -> Result<(), Failure> {
     let _inside = runtime.enter();
     for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
-        let mut signals = signal(kind)
-            .map_err(|error| Failure::Refused(format!("signals cannot be listened to: {error}")))?;
+        let mut signals = signal(kind).map_err(|error| {
+            Failure::Refused(format!("cannot install signal handlers: {error}"))
+        })?;
         let over = Arc::clone(over);
         runtime.spawn(async move {
             while signals.recv().await.is_some() {
@@ -98,7 +93,7 @@ fn listen(runtime: &Runtime, over: &Arc<AtomicBool>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// What came of it, in one line, and as the exit code.
+/// Prints a one-line summary and converts it to the command's result.
 fn sum_up(tally: &Tally) -> Result<(), Failure> {
     let Tally { written, errors, refused, lost, twice, .. } = tally;
     line(&format!(
@@ -108,28 +103,31 @@ fn sum_up(tally: &Tally) -> Result<(), Failure> {
     ));
     if *errors > 0 || *lost > 0 || *twice > 0 {
         let last = tally.last_error.as_deref().unwrap_or("see above");
-        return Err(Failure::Refused(format!("not all went well; the last error: {last}")));
+        return Err(Failure::Refused(format!(
+            "some writes failed, were lost or were duplicated; last error: {last}"
+        )));
     }
     if *refused > 0 {
         return Err(Failure::NoQuorum(
-            "fewer nodes than a majority were there for a while: writes were refused, not lost"
+            "a majority of the nodes was down for a while, so some writes were refused; none were \
+             lost"
                 .to_owned(),
         ));
     }
     Ok(())
 }
 
-/// One line on standard output. Nobody may be there to read it, and the nodes have to be ended all the same.
+/// Prints a line, ignoring errors so that the nodes are still cleaned up if the pipe is closed.
 fn line(text: &str) {
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{text}").and_then(|()| out.flush());
 }
 
-/// Where the nodes keep everything.
+/// The directory that holds the nodes' data.
 enum Place {
-    /// Gone with it.
+    /// A temporary directory, removed on drop.
     Scratch(TempDir),
-    /// Stays.
+    /// The `--dir` directory, which is kept.
     Given(PathBuf),
 }
 
@@ -138,7 +136,9 @@ impl Place {
         let Some(dir) = given else {
             let made = tempfile::Builder::new().prefix("quorate-playground-").tempdir();
             let made = made.map_err(|error| {
-                Failure::Storage(format!("no directory can be made (--dir DIR names one): {error}"))
+                Failure::Storage(format!(
+                    "cannot create a temporary directory (specify one with --dir): {error}"
+                ))
             })?;
             return Ok(Self::Scratch(made));
         };
@@ -147,7 +147,7 @@ impl Place {
         fs::create_dir_all(dir).map_err(unusable)?;
         if fs::read_dir(dir).map_err(unusable)?.next().is_some() {
             return Err(Failure::Usage(format!(
-                "--dir {} is not empty: give a new directory, so that nothing in it is overwritten",
+                "--dir {} is not empty; use a new or empty directory",
                 dir.display()
             )));
         }
@@ -162,11 +162,11 @@ impl Place {
     }
 }
 
-/// All that runs. Dropping it ends the nodes.
+/// A running playground. Dropping it kills the nodes.
 pub(super) struct Playground {
     nodes: Vec<Node>,
     board: Arc<Board>,
-    // Ends before the nodes do.
+    // Stopped before the nodes are.
     looker: Option<Looker>,
     writer: Option<Writer>,
     runtime: Runtime,
@@ -174,7 +174,7 @@ pub(super) struct Playground {
 }
 
 impl Playground {
-    /// Starts nodes and writer.
+    /// Starts the nodes and the writer.
     fn begin(
         dir: &Path,
         count: usize,
@@ -200,12 +200,12 @@ impl Playground {
         Ok(Self { nodes, board, looker: Some(looker), writer: Some(writer), runtime, over })
     }
 
-    /// Whether it was told to end from outside.
+    /// Whether a signal has requested an exit.
     fn is_over(&self) -> bool {
         self.over.load(Ordering::Relaxed)
     }
 
-    /// Does what a script says.
+    /// Runs a script.
     fn follow(&mut self, plan: &Plan) -> Result<(), Failure> {
         let mut next_status = Instant::now();
         for step in &plan.0 {
@@ -233,15 +233,16 @@ impl Playground {
         Ok(())
     }
 
-    /// Does one thing to a node.
+    /// Applies one step to a node.
     ///
     /// # Errors
-    /// Why it cannot be done.
+    /// A message if the node is in the wrong state or the operation fails.
     fn step(&mut self, step: Step) -> Result<(), String> {
         let Some(node) = step.node().and_then(|at| self.nodes.get_mut(at)) else { return Ok(()) };
         let is_there = node.process.is_there();
         if is_there == matches!(step, Step::Start(_)) {
-            let problem = if is_there { "runs already" } else { "does not run: s starts it" };
+            let problem =
+                if is_there { "is already running" } else { "is not running; press s to start it" };
             return Err(format!("{} {problem}", node.name));
         }
         let text = match step {
@@ -252,7 +253,7 @@ impl Playground {
             Step::Freeze(_, None) => "is frozen".to_owned(),
             Step::Thaw(_) | Step::Wait(_) | Step::Quit => "resumed".to_owned(),
         };
-        // Before it is done: what comes of it is told, and timed, from there on.
+        // Record the event first, so that it precedes its effects and they are timed from here.
         self.board.tell(format!("{} {text}", node.name));
         if matches!(step, Step::Kill(_) | Step::Freeze(..) | Step::Stop(_)) {
             self.board.blow(&node.name);
@@ -270,7 +271,7 @@ impl Playground {
         Ok(())
     }
 
-    /// Looks after the nodes.
+    /// Polls the node processes and records their state changes.
     fn tend(&mut self) {
         let news: Vec<String> = self.nodes.iter_mut().filter_map(Node::tend).collect();
         for text in news {
@@ -286,7 +287,7 @@ impl Playground {
         }
     }
 
-    /// How things stand, in one line.
+    /// Prints a one-line status.
     fn say(&self) {
         let state = self.board.lock();
         let node = |row: &board::Row| {
@@ -305,12 +306,12 @@ impl Playground {
         ));
     }
 
-    /// Ends the writer, with a last reading back, and then the nodes; `strict`: what is not answered by then,
-    /// and cannot be read back, is an error.
+    /// Stops the writer after a final read-back, then kills the nodes. If `strict` is set, writes
+    /// still pending after `within` and a failed read-back count as errors.
     fn end(mut self, within: Duration, strict: bool) -> Tally {
         for node in &mut self.nodes {
             if node.process == nodes::Process::Frozen {
-                // So that it can answer; one that cannot go on is killed below.
+                // Resume the node so that it can respond. If that fails, it is killed below anyway.
                 let _ = node.thaw();
             }
         }
@@ -328,7 +329,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_went_wrong_is_the_exit_code() {
+    fn exit_code_reflects_writer_stats() {
         let tally = Tally { written: 9, ..Tally::default() };
         let code = |tally: Tally| sum_up(&tally).map_err(|failure| failure.code());
         assert_eq!(code(tally.clone()), Ok(()));

@@ -1,4 +1,4 @@
-//! The nodes: child processes that end with the playground, however it ends.
+//! The playground's nodes: child processes that exit with the playground, even if it is killed.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -11,20 +11,20 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::exit::Failure;
 
-/// The end of a node's log that is shown when it does not start, in bytes.
+/// Number of log bytes shown when a node fails to start.
 const TAIL_BYTES: i64 = 2_000;
 
-/// What a process is doing.
+/// The state of a node's process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Process {
     Running,
-    /// `SIGSTOP`: it is there, and does nothing.
+    /// Suspended with `SIGSTOP`.
     Frozen,
-    /// It was told to leave.
+    /// Shutting down gracefully.
     Leaving,
     Killed,
     Stopped,
-    /// It has ended, and nobody here wanted it to.
+    /// Exited unexpectedly.
     Ended,
 }
 
@@ -40,7 +40,7 @@ impl Process {
         }
     }
 
-    /// Whether there is a process.
+    /// Whether the process exists.
     pub(super) fn is_there(self) -> bool {
         matches!(self, Self::Running | Self::Frozen | Self::Leaving)
     }
@@ -50,13 +50,13 @@ impl Process {
 pub(super) struct Node {
     pub(super) name: String,
     pub(super) data: PathBuf,
-    /// Where it serves clients.
+    /// Its client port.
     pub(super) client: u16,
     pub(super) process: Process,
     args: Vec<String>,
     log: PathBuf,
     child: Option<Child>,
-    /// When it goes on, if it was frozen for a while.
+    /// When a timed freeze ends.
     thaws: Option<Instant>,
 }
 
@@ -69,22 +69,22 @@ impl Node {
     /// Starts the process.
     ///
     /// # Errors
-    /// It runs, or cannot be started.
+    /// It is already running or cannot be spawned.
     pub(super) fn start(&mut self) -> io::Result<()> {
         if self.child.is_some() {
-            return Err(io::Error::other("it runs already"));
+            return Err(io::Error::other("process is already running"));
         }
         let log = OpenOptions::new().create(true).append(true).open(&self.log)?;
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["start", "--name", &self.name, "--data"]).arg(&self.data).args(&self.args);
         command.args(["--ends-with", &std::process::id().to_string()]);
-        // What this shell is set up for is another cluster.
+        // The caller's `QUORATE_*` variables are meant for a different cluster.
         for (name, _) in std::env::vars_os() {
             if name.as_encoded_bytes().starts_with(b"QUORATE_") {
                 command.env_remove(name);
             }
         }
-        // Ctrl-C is for the playground: it would reach all processes of its group.
+        // Use a separate process group, so that Ctrl-C reaches only the playground.
         command.process_group(0);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         self.child = Some(command.spawn()?);
@@ -93,28 +93,30 @@ impl Node {
     }
 
     fn signal(&self, signal: Signal) -> io::Result<()> {
-        let child = self.child.as_ref().ok_or_else(|| io::Error::other("it does not run"))?;
+        let child =
+            self.child.as_ref().ok_or_else(|| io::Error::other("process is not running"))?;
         let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-        let pid = pid.ok_or_else(|| io::Error::other("it has no process id"))?;
+        let pid = pid.ok_or_else(|| io::Error::other("invalid process ID"))?;
         Ok(kill_process(pid, signal)?)
     }
 
-    /// `kill -9`, and waits for the end of the process.
+    /// Sends `SIGKILL` and waits for the process to exit.
     ///
     /// # Errors
-    /// It does not run.
+    /// The process is not running.
     pub(super) fn kill(&mut self) -> io::Result<()> {
-        let mut child = self.child.take().ok_or_else(|| io::Error::other("it does not run"))?;
+        let mut child =
+            self.child.take().ok_or_else(|| io::Error::other("process is not running"))?;
         (self.process, self.thaws) = (Process::Killed, None);
         child.kill()?;
         child.wait()?;
         Ok(())
     }
 
-    /// Has it leave in good order; [`Node::tend`] sees when it has.
+    /// Starts a graceful shutdown. [`Node::tend`] detects the exit.
     ///
     /// # Errors
-    /// It does not run.
+    /// The process is not running.
     pub(super) fn stop(&mut self) -> io::Result<()> {
         if self.process == Process::Frozen {
             self.thaw()?;
@@ -124,27 +126,27 @@ impl Node {
         Ok(())
     }
 
-    /// Silence, with all connections open; for a while, or until [`Node::thaw`].
+    /// Suspends the process, leaving its connections open, for `span` or until [`Node::thaw`].
     ///
     /// # Errors
-    /// It does not run.
+    /// The process is not running.
     pub(super) fn freeze(&mut self, span: Option<Duration>) -> io::Result<()> {
         self.signal(Signal::STOP)?;
         (self.process, self.thaws) = (Process::Frozen, span.map(|span| Instant::now() + span));
         Ok(())
     }
 
-    /// It goes on.
+    /// Resumes the process.
     ///
     /// # Errors
-    /// It does not run.
+    /// The process is not running.
     pub(super) fn thaw(&mut self) -> io::Result<()> {
         self.signal(Signal::CONT)?;
         (self.process, self.thaws) = (Process::Running, None);
         Ok(())
     }
 
-    /// Lets it go on when its time has come, and sees whether it has ended; what is to be told.
+    /// Detects an exit and ends an expired freeze. Returns an event message if the state changed.
     pub(super) fn tend(&mut self) -> Option<String> {
         let ended = self.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
         if let Some(status) = ended {
@@ -155,18 +157,18 @@ impl Node {
                 return Some(format!("{} has left and stopped ({status})", self.name));
             }
             self.process = Process::Ended;
-            return Some(format!("{} ended by itself ({status})", self.name));
+            return Some(format!("{} exited unexpectedly ({status})", self.name));
         }
         if self.thaws.is_some_and(|at| Instant::now() >= at) {
             return Some(match self.thaw() {
                 Ok(()) => format!("{} resumed", self.name),
-                Err(error) => format!("{} cannot go on: {error}", self.name),
+                Err(error) => format!("cannot resume {}: {error}", self.name),
             });
         }
         None
     }
 
-    /// Why it is not there, with the end of its log.
+    /// The error for an unexpected exit, including the end of the node's log.
     pub(super) fn post_mortem(&self) -> Failure {
         let read = || -> io::Result<String> {
             let mut file = File::open(&self.log)?;
@@ -177,13 +179,13 @@ impl Node {
             Ok(String::from_utf8_lossy(&bytes).into_owned())
         };
         let log = read().unwrap_or_else(|error| error.to_string());
-        Failure::Refused(format!("{} has ended; the end of its log:\n{log}", self.name))
+        Failure::Refused(format!("{} exited unexpectedly; the end of its log:\n{log}", self.name))
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // One that does not run cannot be killed.
+        // Fails harmlessly if the process is not running.
         let _ = self.kill();
     }
 }

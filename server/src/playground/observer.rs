@@ -1,4 +1,5 @@
-//! Looks at the cluster: what the writer's client is told, and how far each node's copy is.
+//! Tracks the cluster for the display: the layout seen by the writer's client, and each copy's log
+//! position.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,14 +16,14 @@ use crate::cli::Target;
 use crate::client::Client;
 use crate::copy_status::CopyNews;
 
-/// How often each node is asked how far its copy is, and how long it may take to answer.
+/// Interval and timeout for polling each node's log position.
 const LOOK_EVERY: Duration = Duration::from_millis(300);
 const LOOK_MAX: Duration = Duration::from_millis(500);
 
-/// Tells the board of every change of the layout, until the client ends.
+/// Updates the board on every layout change, until the client is closed.
 pub(super) async fn follow(client: Application, board: Arc<Board>) {
     let mut view = client.watch();
-    // So that it ends: a client of our own would keep the channel open.
+    // Holding the client would keep the channel open forever.
     drop(client);
     board.seen(&view.borrow_and_update().clone());
     while view.changed().await.is_ok() {
@@ -31,7 +32,7 @@ pub(super) async fn follow(client: Application, board: Arc<Board>) {
     }
 }
 
-/// Asks the nodes how far their copies are. Ends when it is dropped.
+/// A thread that polls each node's log position until it is dropped.
 pub(super) struct Looker {
     over: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -63,7 +64,7 @@ impl Drop for Looker {
     }
 }
 
-/// A node that does not answer keeps what it said last.
+/// Polls one node, keeping the previous value if it does not respond.
 fn look(at: usize, data: &std::path::Path, board: &Board) {
     if board.lock().rows[at].process != Process::Running {
         return;

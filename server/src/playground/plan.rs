@@ -1,35 +1,35 @@
-//! What is done to the nodes: by keys, or as a script says.
+//! Playground actions, and the parser for `--script`.
 
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// The longest wait of a script, in seconds.
+/// Maximum duration in a script, in seconds.
 const SECONDS_MAX: f64 = 3_600.0;
-/// Steps of a script.
+/// Maximum number of steps in a script.
 const STEPS_MAX: usize = 10_000;
 
-/// One thing to do. Nodes are numbered from 0 here, and from 1 where a person reads them.
+/// One playground action. Nodes are indexed from 0 here and numbered from 1 in the UI.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) enum Step {
-    /// `kill -9`.
+    /// Send `SIGKILL`.
     Kill(usize),
-    /// In good order: it leaves the cluster.
+    /// Shut down gracefully.
     Stop(usize),
-    /// It was killed or stopped, and comes back with the same directory.
+    /// Restart a killed or stopped node on the same data directory.
     Start(usize),
-    /// `SIGSTOP`; goes on by itself after so long, if that is said.
+    /// Send `SIGSTOP`, and resume after the duration if one is given.
     Freeze(usize, Option<Duration>),
-    /// `SIGCONT`.
+    /// Send `SIGCONT`.
     Thaw(usize),
-    /// Look on.
+    /// Wait while the cluster runs.
     Wait(Duration),
-    /// The end.
+    /// End the script.
     Quit,
 }
 
 impl Step {
-    /// Which node.
+    /// The index of the affected node.
     pub(super) fn node(self) -> Option<usize> {
         match self {
             Self::Kill(at) | Self::Stop(at) | Self::Start(at) | Self::Freeze(at, _) => Some(at),
@@ -39,18 +39,18 @@ impl Step {
     }
 }
 
-/// A script.
+/// A parsed `--script`.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Plan(pub(super) Vec<Step>);
 
 impl Plan {
-    /// The highest number of a node in it, from 1.
+    /// The highest node number in the script, counting from 1.
     pub(super) fn highest(&self) -> usize {
         self.0.iter().filter_map(|step| step.node()).map(|at| at + 1).max().unwrap_or(0)
     }
 }
 
-/// What is wrong with a script.
+/// A script parse error.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Wrong(String);
 
@@ -58,8 +58,8 @@ impl fmt::Display for Wrong {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{}; write kill N, stop N, start N, freeze N [SECONDS], thaw N, wait SECONDS or quit, with ; \
-             between them",
+            "{}; expected kill N, stop N, start N, freeze N [SECONDS], thaw N, wait SECONDS or \
+             quit, separated by ;",
             self.0
         )
     }
@@ -74,9 +74,9 @@ impl FromStr for Plan {
         let pieces = text.split([';', '\n']).map(str::trim).filter(|piece| !piece.is_empty());
         let steps = pieces.map(step).collect::<Result<Vec<_>, _>>()?;
         match steps.len() {
-            0 => Err(Wrong("there is nothing in it".to_owned())),
+            0 => Err(Wrong("the script is empty".to_owned())),
             1..=STEPS_MAX => Ok(Self(steps)),
-            _ => Err(Wrong(format!("it has more than {STEPS_MAX} steps"))),
+            _ => Err(Wrong(format!("the script has more than {STEPS_MAX} steps"))),
         }
     }
 }
@@ -93,7 +93,7 @@ fn step(text: &str) -> Result<Step, Wrong> {
         ("thaw", [node]) => Step::Thaw(number(node)?),
         ("wait", [span]) => Step::Wait(seconds(span)?),
         ("quit", []) => Step::Quit,
-        _ => return Err(Wrong(format!("'{text}' is nothing that can be done"))),
+        _ => return Err(Wrong(format!("invalid command '{text}'"))),
     };
     Ok(step)
 }
@@ -101,11 +101,11 @@ fn step(text: &str) -> Result<Step, Wrong> {
 fn number(text: &str) -> Result<usize, Wrong> {
     let number = text.trim_start_matches('n').parse::<usize>().ok();
     let at = number.filter(|number| (1..=9).contains(number)).map(|number| number - 1);
-    at.ok_or_else(|| Wrong(format!("'{text}' is no node: they are 1, 2, 3 …")))
+    at.ok_or_else(|| Wrong(format!("invalid node number '{text}' (must be 1 to 9)")))
 }
 
 fn seconds(text: &str) -> Result<Duration, Wrong> {
-    let wrong = || Wrong(format!("'{text}' is no number of seconds, an hour at most"));
+    let wrong = || Wrong(format!("invalid duration '{text}' (must be 0 to 3600 seconds)"));
     let seconds = text.trim_end_matches('s').parse::<f64>().map_err(|_| wrong())?;
     let fits = (0.0..=SECONDS_MAX).contains(&seconds);
     fits.then(|| Duration::from_secs_f64(seconds)).ok_or_else(wrong)
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_script_says_what_is_done_one_after_the_other() {
+    fn script_parses_to_steps_in_order() {
         let plan: Plan =
             "kill 2; wait 0.5; start n2\nfreeze 1 4;thaw 1 ; stop 3; quit;".parse().unwrap();
         let expected = [
@@ -132,13 +132,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_script_is_named() {
+    fn invalid_script_gives_helpful_error() {
         for wrong in [
             "", ";", "kill", "kill 0", "kill x", "wait -1", "wait NaN", "wait 1e9", "dance 1",
             "quit 1",
         ] {
             let error = wrong.parse::<Plan>().unwrap_err().to_string();
-            assert!(error.contains("write kill N"), "{wrong}: {error}");
+            assert!(error.contains("expected kill N"), "{wrong}: {error}");
         }
         assert!("kill 0".parse::<Plan>().unwrap_err().to_string().contains("'0'"));
     }

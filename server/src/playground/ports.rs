@@ -1,22 +1,23 @@
-//! Ports that are free, for a while at least.
+//! Finds free loopback ports for the playground's nodes.
 
 use std::net::{Ipv4Addr, TcpListener};
 
 use crate::exit::Failure;
 
-/// Below those that Linux gives to connections that go out (32768 and up): while a node is down, nothing
-/// else takes its port by chance.
+/// The range lies below Linux's ephemeral ports (32768 and up), so that an outgoing connection
+/// cannot take the port of a node that is down.
 const FIRST: u16 = 20_000;
 const SPAN: u16 = 10_000;
 
-/// So many ports of the loopback address on which nobody listens.
+/// Returns `count` loopback ports that are currently free.
 ///
 /// # Errors
-/// There are none, or the operating system gives no randomness.
+/// There are not enough free ports, or the OS random number generator failed.
 pub(super) fn free(count: usize) -> Result<Vec<u16>, Failure> {
     let mut random = [0; 2];
-    getrandom::fill(&mut random)
-        .map_err(|error| Failure::Refused(format!("no randomness: {error}")))?;
+    getrandom::fill(&mut random).map_err(|error| {
+        Failure::Refused(format!("the OS random number generator failed: {error}"))
+    })?;
     let begin = u16::from_le_bytes(random) % SPAN;
     let all = (0..SPAN).map(|step| FIRST + (begin + step) % SPAN);
     let free = all.filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
@@ -25,8 +26,8 @@ pub(super) fn free(count: usize) -> Result<Vec<u16>, Failure> {
         return Ok(ports);
     }
     Err(Failure::Refused(format!(
-        "no {count} ports from {FIRST} on are free on 127.0.0.1: something takes them all, or the \
-         loopback interface is down"
+        "cannot find {count} free ports on 127.0.0.1 from {FIRST} upwards; they are all in use, \
+         or the loopback interface is down"
     )))
 }
 
@@ -35,11 +36,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_free_and_all_different() {
+    fn ports_are_free_and_distinct() {
         let mut ports = free(9).unwrap();
         let listeners: Vec<_> =
             ports.iter().map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port))).collect();
-        // Another test may be quicker; most are free still.
+        // A concurrent test may take some of them, but most should still be free.
         assert!(listeners.iter().filter(|listener| listener.is_ok()).count() > 4);
         ports.sort_unstable();
         ports.dedup();

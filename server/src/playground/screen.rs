@@ -1,4 +1,4 @@
-//! The screen of the playground; it fits into 80 columns and 24 lines.
+//! Draws the playground's screen, which fits in 80 columns by 24 lines.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use super::DATABASE;
 use super::board::{Board, Row, State, Tally};
 use super::nodes::Process;
 
-/// Lines for what the writer has met, with their frame.
+/// Height of the writer panel, including its border.
 const FIGURES: u16 = 6;
 
-/// Draws all of it; `chosen` is the node that keys are about.
+/// Draws the whole screen. `chosen` is the selected node.
 pub(super) fn draw(frame: &mut Frame<'_>, board: &Board, chosen: usize, note: &str) {
     let state = board.lock();
     let nodes = u16::try_from(state.rows.len()).unwrap_or(u16::MAX).saturating_add(3);
@@ -121,7 +121,7 @@ fn error(tally: &Tally) -> String {
     tally.last_error.as_ref().map_or_else(String::new, |error| format!("last error: {error}"))
 }
 
-/// In the unit that a person would use.
+/// Formats a duration in milliseconds or seconds.
 pub(super) fn span(time: Duration) -> String {
     match time.as_millis() {
         0..1_000 => format!("{} ms", time.as_millis()),
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_counts_is_on_a_small_screen_with_three_nodes_and_with_nine() {
+    fn small_screen_shows_essentials_for_three_and_nine_nodes() {
         for nodes in [3, 9] {
             let screen = drawn(&board(nodes), (80, 24));
             for wanted in [
@@ -187,14 +187,14 @@ mod tests {
     }
 
     #[test]
-    fn no_screen_is_too_small_or_too_large_to_be_drawn() {
+    fn drawing_succeeds_at_any_size() {
         for size in [(1, 1), (20, 5), (300, 100)] {
             let _ = drawn(&board(9), size);
         }
     }
 
     #[test]
-    fn the_newest_events_are_shown() {
+    fn newest_events_are_shown() {
         let board = board(3);
         for number in 0..100 {
             board.tell(format!("event {number}."));

@@ -1,4 +1,4 @@
-//! The playground on a terminal: keys, and the screen.
+//! The playground's interactive mode: key handling and the redraw loop.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -11,30 +11,29 @@ use super::plan::Step;
 use super::{Playground, screen};
 use crate::exit::Failure;
 
-/// The screen is drawn so often.
+/// Redraw interval.
 const FRAME: Duration = Duration::from_millis(100);
-/// How long it is shown that a key could not be followed.
+/// How long an error from a key press stays visible.
 const NOTE: Duration = Duration::from_secs(4);
 
-/// A screen needs a terminal.
+/// Checks that a terminal is available.
 ///
 /// # Errors
-/// [`Failure::Usage`] where there is none.
+/// [`Failure::Usage`] if there is none.
 pub(super) fn required() -> Result<(), Failure> {
     if crate::terminal::is_there() {
         return Ok(());
     }
     Err(Failure::Usage(
-        "the playground needs a terminal; without one, say what is to be done: --script 'kill 2; wait 3; \
+        "the playground needs a terminal; without one, use a script: --script 'kill 2; wait 3; \
          start 2; wait 5; quit'"
             .to_owned(),
     ))
 }
 
-/// Shows it, and does what keys say, until it is over. The terminal is given back in any case.
+/// Runs the interactive screen until the user quits. Always restores the terminal.
 pub(super) fn run(playground: &mut Playground) -> Result<(), Failure> {
-    let unusable =
-        |error: io::Error| Failure::Refused(format!("the terminal cannot be used: {error}"));
+    let unusable = |error: io::Error| Failure::Refused(format!("terminal error: {error}"));
     let mut terminal = ratatui::try_init().map_err(unusable)?;
     let ended = Screen { chosen: 0, note: None }.run(playground, &mut terminal);
     ratatui::restore();
@@ -46,7 +45,7 @@ struct Screen {
     note: Option<(Instant, String)>,
 }
 
-/// What a key means.
+/// The action bound to a key.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Meant {
     Choose(usize),
@@ -118,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_choose_a_node_and_act_on_it() {
+    fn keys_select_a_node_and_act_on_it() {
         let running = Process::Running;
         assert_eq!(pressed(KeyCode::Char('1'), running), Meant::Choose(0));
         assert_eq!(pressed(KeyCode::Char('4'), running), Meant::Nothing);

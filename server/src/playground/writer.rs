@@ -1,4 +1,5 @@
-//! The application of the playground: it writes, and reads back what it has written.
+//! The playground's workload: writes continuously and reads the rows back to detect lost or
+//! duplicated writes.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -13,21 +14,22 @@ use super::board::{Board, STALL};
 use crate::exit::Failure;
 use crate::shell::undone;
 
-/// Writers side by side. With [`PACE`] that is 200 writes a second.
+/// Number of concurrent writers. With [`PACE`], they make 200 writes per second.
 pub(super) const LANES: usize = 4;
-/// Each begins one write in this time at most.
+/// Minimum interval between the writes of one lane.
 const PACE: Duration = Duration::from_millis(20);
-/// How long a write may take: nodes that are all killed may come back.
+/// Write timeout, long enough for the user to kill and restart all nodes.
 const WRITE_MAX: Duration = Duration::from_secs(600);
-/// A refusal for want of a quorum is not met again at once.
+/// Delay before retrying a write that was rejected for lack of a quorum.
 const AGAIN: Duration = Duration::from_millis(200);
-/// How often is read back, and how long that may take.
+/// Interval and timeout of the read-back check.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 const CHECK_MAX: Duration = Duration::from_secs(5);
-/// Failed writes of one lane that are remembered by their numbers.
+/// Maximum number of failed writes recorded per lane.
 const FAILED_MAX: usize = 1_000;
 
-/// What one lane has written: the numbers 1 to `last` but for the `failed` ones, which may be there or not.
+/// A lane's progress: it has written the numbers 1 to `last`. Those in `failed` may or may not have
+/// been applied.
 #[derive(Clone, Debug, Default)]
 struct Lane {
     last: u64,
@@ -40,7 +42,7 @@ impl Lane {
     }
 }
 
-/// The running writer.
+/// The running workload.
 pub(super) struct Writer {
     client: Client,
     board: Arc<Board>,
@@ -50,13 +52,13 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// Makes the table and begins.
+    /// Creates the table and starts writing.
     ///
     /// # Errors
-    /// The table cannot be made.
+    /// The table cannot be created.
     pub(super) async fn begin(client: Client, board: Arc<Board>) -> Result<Self, Failure> {
         for sql in [
-            // No key: what were done twice would be there twice.
+            // No unique key, so that a write applied twice shows up as two rows.
             "CREATE TABLE writes (lane INTEGER, number INTEGER)",
             "CREATE INDEX writes_by_lane ON writes (lane, number)",
         ] {
@@ -85,39 +87,39 @@ impl Writer {
         Ok(Self { client, board, lanes, stop, tasks })
     }
 
-    /// Begins no more writes, waits for those that are under way, and reads all back once more. `strict`:
-    /// it is an error if that cannot be done.
+    /// Stops writing, waits for in-flight writes and runs a final read-back. If `strict` is set, a
+    /// timeout or failed read-back counts as an error.
     pub(super) async fn end(mut self, within: Duration, strict: bool) {
         let _ = self.stop.send(true);
         let deadline = tokio::time::Instant::now() + within;
         while let Ok(Some(done)) = tokio::time::timeout_at(deadline, self.tasks.join_next()).await {
             if let Err(error) = done {
-                self.failed(&format!("a writer has ended: {error}"), true);
+                self.failed(&format!("a writer task failed: {error}"), true);
             }
         }
         let unanswered = self.board.lock().waiting.iter().flatten().count();
         self.tasks.shutdown().await;
         if unanswered > 0 {
             let within = within.as_secs();
-            let problem = format!("{unanswered} writes were not answered within {within} s");
+            let problem = format!("{unanswered} writes did not complete within {within} s");
             self.failed(&problem, strict);
         }
         let client = self.client.timeout(within.max(CHECK_MAX));
         if let Err(problem) = check(&client, &self.board, &self.lanes).await {
-            let problem = format!("what was written could not be read back: {problem}");
+            let problem = format!("the final read-back failed: {problem}");
             self.failed(&problem, strict);
         }
     }
 
     fn failed(&self, problem: &str, counts: bool) {
         if !counts {
-            return super::line(&format!("at the end {problem}"));
+            return super::line(&format!("warning: {problem}"));
         }
         self.board.failed(problem);
     }
 }
 
-/// One lane at work.
+/// The task that writes one lane.
 struct Writing {
     at: usize,
     client: Client,
@@ -146,7 +148,7 @@ impl Writing {
         }
     }
 
-    /// Whether it is decided what became of it.
+    /// Attempts one write. Returns `false` if it was not applied and should be retried.
     async fn write(&self, number: u64) -> bool {
         let parameters =
             (i64::try_from(self.at).unwrap_or(-1), i64::try_from(number).unwrap_or(i64::MAX));
@@ -162,7 +164,7 @@ impl Writing {
                 state.tally.written += 1;
                 true
             }
-            // Nothing was done, and that was said.
+            // The write was definitely not applied.
             Err(Error::Shard(ShardError::NoQuorum { .. })) => {
                 state.tally.refused += 1;
                 false
@@ -202,12 +204,13 @@ async fn check_again_and_again(
             _ = stop.wait_for(|stop| *stop) => return,
             () = tokio::time::sleep(CHECK_EVERY) => {}
         }
-        // While nobody can answer, nothing is known: the last check, at the end, has to succeed.
+        // A check may fail while the cluster is down. Only the final one must succeed.
         let _ = check(&client, &board, &lanes).await;
     }
 }
 
-/// Reads back all that was acknowledged before this began: linearizable, so that it must be there.
+/// Counts all writes acknowledged so far with a linearizable read, which must see every one of
+/// them.
 async fn check(client: &Client, board: &Board, lanes: &Mutex<Vec<Lane>>) -> Result<(), String> {
     let written = lanes.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let client = client.reading(Reading::Linearizable);
@@ -235,7 +238,7 @@ async fn check(client: &Client, board: &Board, lanes: &Mutex<Vec<Lane>>) -> Resu
     (state.tally.lost, state.tally.twice) = (lost, twice);
     drop(state);
     if (lost, twice) != before {
-        board.tell(format!("READ BACK: {lost} writes are lost, {twice} are there twice"));
+        board.tell(format!("READ-BACK: {lost} writes lost, {twice} duplicated"));
     }
     Ok(())
 }

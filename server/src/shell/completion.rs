@@ -1,12 +1,12 @@
-//! What Tab offers: commands, databases, keywords, tables and their columns.
+//! Tab completion for dot commands, databases, keywords, tables and columns.
 
 use super::dot::COMMANDS;
 use super::output::Mode;
 
-/// How many names are kept of a database.
+/// Maximum number of names loaded from a database.
 pub(super) const NAMES_MAX: usize = 5_000;
 
-/// The keywords that people write; those of SQLite that nobody does are left out.
+/// Commonly used SQLite keywords.
 #[rustfmt::skip]
 const KEYWORDS: [&str; 85] = [
     "ADD", "ALL", "ALTER", "AND", "AS", "ASC", "AUTOINCREMENT", "BEFORE", "BEGIN", "BETWEEN", "BY",
@@ -19,7 +19,7 @@ const KEYWORDS: [&str; 85] = [
     "TABLE", "THEN", "TRIGGER", "UNION", "UNIQUE", "UPDATE", "VALUES", "VIEW", "WHEN", "WHERE", "WITH",
 ];
 
-/// What a database has that can be named.
+/// The names available for completion.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Names {
     /// Tables and views, each with its columns.
@@ -28,7 +28,7 @@ pub(super) struct Names {
     pub(super) places: Vec<String>,
 }
 
-/// Where the word begins that is to be completed, and what it may become.
+/// Returns the start offset of the word to complete, and the candidates.
 pub(super) fn complete(names: &Names, line: &str) -> (usize, Vec<String>) {
     if line.starts_with('.') {
         return of_command(names, line);
@@ -44,7 +44,7 @@ pub(super) fn complete(names: &Names, line: &str) -> (usize, Vec<String>) {
         return (begin, Vec::new());
     }
     let mut found: Vec<String> = Vec::new();
-    // Tables and columns first: nobody needs help with SELECT that long.
+    // List tables and columns before keywords, since they are more useful.
     let tables = names.tables.iter().map(|(table, _)| table);
     let columns = names.tables.iter().flat_map(|(_, columns)| columns);
     found.extend(tables.chain(columns).filter(|name| begins(name, word)).map(|name| quoted(name)));
@@ -88,7 +88,7 @@ fn begins(name: &str, word: &str) -> bool {
     name.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word))
 }
 
-/// A name as it can stand in a statement.
+/// Quotes an identifier if necessary.
 fn quoted(name: &str) -> String {
     let plain = name.chars().all(|c| c.is_alphanumeric() || c == '_')
         && !name.starts_with(|c: char| c.is_ascii_digit())
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_columns_and_keywords_are_offered_in_the_case_of_the_word() {
+    fn completes_tables_columns_and_keywords_matching_case() {
         assert_eq!(offered("SELECT * FROM per"), ["person"]);
         assert_eq!(offered("SEL"), ["SELECT"]);
         assert_eq!(offered("sel"), ["select"]);
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_complete_what_they_take() {
+    fn completes_dot_commands_and_their_arguments() {
         assert_eq!(offered(".da"), [".databases"]);
         assert_eq!(offered(".use demo/"), ["demo/usa"]);
         assert_eq!(offered(".mode "), ["table", "json", "csv"]);
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn no_place_in_any_text_is_a_surprise() {
+    fn completion_offset_is_a_char_boundary() {
         for line in ["é", "é.", "SELECT 'é", ".é", ".use é", "a.b.c", "🙂", "."] {
             let (at, _) = complete(&names(), line);
             assert!(line.is_char_boundary(at), "{line}");

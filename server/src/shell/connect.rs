@@ -1,4 +1,4 @@
-//! The way to a cluster: a URL with any of its servers, or the data directory of a node on this machine.
+//! Connects the shell to a cluster, by URL or through the data directory of a local node.
 
 use std::path::PathBuf;
 
@@ -10,20 +10,20 @@ use crate::client::{local_node_options, token_of};
 use crate::databases::named;
 use crate::exit::Failure;
 
-/// A connection, and what was asked for.
+/// A connected client and the requested database.
 pub(super) struct Connected {
     pub(super) client: Client,
-    /// `None`: none was named.
+    /// `None` if no database was specified.
     pub(super) database: Option<String>,
     pub(super) shard: Option<String>,
-    /// The data directory that led here.
+    /// The local node's data directory, if the shell connected through it.
     pub(super) data: Option<PathBuf>,
 }
 
-/// Connects.
+/// Connects as specified by the shell's arguments.
 ///
 /// # Errors
-/// Why not, and what to do.
+/// Invalid arguments, rejected credentials, or no reachable server.
 pub(super) async fn connect(args: &Shell) -> Result<Connected, Failure> {
     let wanted = args.database.as_deref().map(named).transpose()?;
     let mut database = wanted.map(|(database, _)| database.to_owned());
@@ -48,7 +48,7 @@ pub(super) async fn connect(args: &Shell) -> Result<Connected, Failure> {
         tls: false,
         tls_ca: None,
     };
-    // The token of a URL was written by hand as well, but for one place only.
+    // A token in the URL takes precedence over the flags and the environment.
     if options.token.is_none() {
         options.token = token_of(&target, data.is_some())?;
         options.token_is_local &= args.token.is_none() && args.token_file.is_none();
@@ -62,7 +62,7 @@ pub(super) async fn connect(args: &Shell) -> Result<Connected, Failure> {
     Ok(Connected { client, database, shard, data })
 }
 
-/// The URL with the database that the command line names, whatever it names itself.
+/// Replaces the database in `url` with the one on the command line.
 fn for_database(url: &str, args: &Shell) -> String {
     let database = args.database.as_deref().unwrap_or_default();
     let (rest, query) = match url.split_once('?') {
@@ -94,11 +94,11 @@ mod tests {
     }
 
     #[test]
-    fn a_database_of_the_command_line_wins_over_that_of_the_url() {
+    fn database_argument_overrides_url() {
         let of = |url: &str| for_database(url, &shell("demo/usa"));
         assert_eq!(of("quorate://a,b:1"), "quorate://a,b:1/demo/usa");
         assert_eq!(of("quorate://a/other/x?token=t/t"), "quorate://a/demo/usa?token=t/t");
-        // What is wrong stays wrong, and is named by whoever reads it.
+        // An invalid URL is left for the parser to reject.
         assert_eq!(of("a/other"), "a/demo/usa");
     }
 }

@@ -1,4 +1,4 @@
-//! What begins with a dot is for the shell itself.
+//! The shell's dot commands.
 
 use super::errors::Problem;
 use super::output::Mode;
@@ -7,38 +7,38 @@ use super::tell;
 use crate::databases::{named, table};
 use crate::terminal::printable;
 
-/// A command, what it takes, and what it does.
+/// Name, arguments and help text of each command.
 pub(super) const COMMANDS: [(&str, &str, &str); 12] = [
-    (".databases", "", "databases, their shards, owners and copies"),
-    (".help", "", "this"),
-    (".layout", "", "which server owns (X) and which copies (o) each shard"),
-    (".mode", "table|json|csv", "how results are written"),
-    (".quit", "", "the end; so is Ctrl-D"),
-    (".schema", "[TABLE]", "the statements that made the tables, or one of them"),
-    (".servers", "", "the servers of the cluster, and the one in use"),
-    (".sync", "", "how far each copy of the database is"),
-    (".tables", "", "tables and views"),
-    (".timer", "on|off", "tell how long each statement took"),
-    (".use", "DB[/SHARD]", "another database, or another shard"),
-    (".version", "", "the version of this shell"),
+    (".databases", "", "list databases with their shards, owners and copies"),
+    (".help", "", "show this help"),
+    (".layout", "", "show the owner (X) and copies (o) of each shard"),
+    (".mode", "table|json|csv", "set the output format"),
+    (".quit", "", "exit the shell (or press Ctrl-D)"),
+    (".schema", "[TABLE]", "show the CREATE statements of all tables, or of one"),
+    (".servers", "", "list the cluster's servers and mark the one in use"),
+    (".sync", "", "show the sync status of each copy of the database"),
+    (".tables", "", "list tables and views"),
+    (".timer", "on|off", "show how long each statement takes"),
+    (".use", "DB[/SHARD]", "switch to another database or shard"),
+    (".version", "", "show the version of this shell"),
 ];
 
-/// Tables and views that are not SQLite's own or Quorate's.
+/// SQL condition that excludes SQLite's and Quorate's internal tables.
 const OF_THE_USER: &str =
     "name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND name NOT LIKE '\\_quorate%' ESCAPE '\\'";
 
-/// What comes after a command.
+/// The result of a dot command.
 pub(super) enum Next {
-    /// This is shown, and it goes on.
+    /// Print this text and continue.
     Show(String),
-    /// The end.
+    /// Exit the shell.
     Quit,
 }
 
-/// Runs one.
+/// Runs one dot command.
 ///
 /// # Errors
-/// In words: what is wrong, and what there is.
+/// The command is unknown, has invalid arguments, or failed.
 pub(super) fn run(session: &mut Session, line: &str) -> Result<Next, Problem> {
     let mut words = line.split_whitespace();
     let command = words.next().unwrap_or_default();
@@ -60,7 +60,7 @@ pub(super) fn run(session: &mut Session, line: &str) -> Result<Next, Problem> {
         (".mode", [name]) => {
             let all = Mode::NAMES.join(", ");
             session.mode = Mode::named(name)
-                .ok_or_else(|| format!("there is no mode '{name}'; there are {all}"))?;
+                .ok_or_else(|| format!("unknown mode '{name}'; expected one of {all}"))?;
             String::new()
         }
         (".timer", [which @ ("on" | "off")]) => {
@@ -75,7 +75,7 @@ pub(super) fn run(session: &mut Session, line: &str) -> Result<Next, Problem> {
     Ok(Next::Show(shown))
 }
 
-/// The command of that name, or the one that begins so and no other does.
+/// Resolves a command name or an unambiguous prefix of one.
 fn meant(given: &str) -> Result<&'static str, String> {
     let all = || COMMANDS.iter().map(|(name, ..)| *name);
     if let Some(exactly) = all().find(|name| *name == given) {
@@ -86,17 +86,17 @@ fn meant(given: &str) -> Result<&'static str, String> {
     match begin.as_slice() {
         _ if given == ".exit" => Ok(".quit"),
         [one] => Ok(one),
-        [] => Err(format!("there is no command '{given}'; .help lists them")),
-        several => Err(format!("'{given}' may be {}; write more of it", several.join(" or "))),
+        [] => Err(format!("unknown command '{given}'; see .help")),
+        several => Err(format!("ambiguous command '{given}': could be {}", several.join(" or "))),
     }
 }
 
 fn usage(command: &str) -> String {
     let found = COMMANDS.iter().find(|(name, ..)| *name == command);
     match found {
-        Some((name, "", _)) => format!("{name} takes nothing"),
-        Some((name, takes, _)) => format!("write {name} {takes}"),
-        None => "there is no such command; .help lists them".to_owned(),
+        Some((name, "", _)) => format!("{name} takes no arguments"),
+        Some((name, takes, _)) => format!("usage: {name} {takes}"),
+        None => "unknown command; see .help".to_owned(),
     }
 }
 
@@ -105,8 +105,8 @@ fn help() -> String {
     for (name, takes, does) in COMMANDS {
         text += &format!("{:<22} {does}\n", format!("{name} {takes}"));
     }
-    text + "All else is SQL, and ends with a semicolon. Each statement is done by itself, once, whichever \
-            node goes away meanwhile.\n"
+    text + "Any other input is SQL and ends with a semicolon. Each statement is its own transaction \
+         and is applied exactly once, even if a node fails.\n"
 }
 
 fn tables(session: &Session) -> Result<String, Problem> {
@@ -127,9 +127,7 @@ fn schema(session: &Session, of: Option<&str>) -> Result<String, Problem> {
     );
     let rows = session.run(&sql)?.0;
     match of {
-        Some(name) if rows.is_empty() => {
-            Err(format!("there is no table '{name}'; .tables lists them").into())
-        }
+        Some(name) if rows.is_empty() => Err(format!("no such table '{name}'; see .tables").into()),
         _ => {
             let text = |row: &quorate_io::client::Row| row.get::<String>(0).unwrap_or_default();
             Ok(rows.iter().map(|row| printable(&text(row)) + ";\n").collect())
@@ -137,10 +135,11 @@ fn schema(session: &Session, of: Option<&str>) -> Result<String, Problem> {
     }
 }
 
-/// From a node on this machine as it is told over HTTP, with what is on its way; else by the layout.
+/// Runs `.sync`. Uses the local node's HTTP API, which includes transfer progress, and falls back
+/// to the layout.
 fn sync(session: &Session) -> Result<String, String> {
     let Some((database, _)) = session.place() else {
-        return Err("no database is in use: choose one with .use DATABASE".to_owned());
+        return Err("no database selected; choose one with .use DATABASE".to_owned());
     };
     let told = session.data.as_deref().and_then(|data| tell::asked(data, database));
     if let Some(copies) = told {
@@ -161,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_may_be_shortened_as_long_as_one_is_meant() {
+    fn commands_accept_unambiguous_prefixes() {
         assert_eq!(meant(".q"), Ok(".quit"));
         assert_eq!(meant(".exit"), Ok(".quit"));
         assert_eq!(meant(".sc"), Ok(".schema"));
@@ -171,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_says_what_it_takes() {
+    fn every_command_has_usage_and_help() {
         for (name, takes, _) in COMMANDS {
             assert!(usage(name).contains(takes) && help().contains(name), "{name}");
         }

@@ -1,4 +1,4 @@
-//! The line that is edited: until its statements are complete, with completion and history.
+//! The shell's line editor, with multi-line input, completion and history.
 
 use std::fs;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
@@ -16,35 +16,35 @@ use super::completion::{self, Names};
 use super::statement::is_complete;
 use crate::exit::Failure;
 
-/// Lines of history that are kept.
+/// Maximum number of history entries.
 const HISTORY_MAX: usize = 10_000;
 
-/// What was typed.
+/// The result of reading input.
 pub(super) enum Typed {
-    /// A command, or statements.
+    /// A dot command or complete statements.
     Line(String),
-    /// Ctrl-C: what was typed is given up.
+    /// Ctrl-C discarded the input.
     Nothing,
-    /// Ctrl-D: the end.
+    /// Ctrl-D was pressed.
     End,
 }
 
-/// The editor, and where its history is.
+/// The editor and the path of its history file.
 pub(super) struct Line {
     editor: Editor<Help, FileHistory>,
     history: Option<PathBuf>,
 }
 
 impl Line {
-    /// A new one, with the history of earlier shells. What is wrong with that is told, and nothing else
-    /// comes of it.
+    /// Creates an editor and loads the history. A history problem is returned as a warning, not an
+    /// error.
     ///
     /// # Errors
-    /// There is no terminal.
+    /// The terminal cannot be initialized.
     pub(super) fn new() -> Result<(Self, Option<String>), Failure> {
         let config = Config::builder().max_history_size(HISTORY_MAX);
         let config = config.and_then(|config| config.history_ignore_dups(true)).map_err(failed)?;
-        // Several that fit are listed; a paste is one line, whatever ends of lines are in it.
+        // List all completion candidates instead of cycling through them.
         let config = config.completion_type(rustyline::CompletionType::List).build();
         let mut editor = Editor::with_config(config).map_err(failed)?;
         editor.set_helper(Some(Help { names: Names::default() }));
@@ -58,29 +58,29 @@ impl Line {
                     line.history = Some(file);
                     None
                 }
-                Err(error) => Some(format!("no history is kept: {}: {error}", file.display())),
+                Err(error) => Some(format!("history is disabled: {}: {error}", file.display())),
             },
         };
         Ok((line, trouble))
     }
 
-    /// What Tab offers from now on.
+    /// Sets the names used for completion.
     pub(super) fn offer(&mut self, names: Names) {
         if let Some(helper) = self.editor.helper_mut() {
             helper.names = names;
         }
     }
 
-    /// Waits for a line.
+    /// Reads one complete input.
     ///
     /// # Errors
-    /// The terminal is gone.
+    /// The terminal is unavailable.
     pub(super) fn read(&mut self, prompt: &str) -> Result<Typed, Failure> {
         match self.editor.readline(prompt) {
             Ok(text) => {
                 if !text.trim().is_empty() {
                     let _ = self.editor.add_history_entry(text.trim_end());
-                    // At once: two shells beside each other, or one that is killed, lose nothing.
+                    // Append immediately, so that concurrent or killed shells lose no history.
                     if let Some(file) = &self.history {
                         let _ = self.editor.append_history(file);
                     }
@@ -95,21 +95,20 @@ impl Line {
 }
 
 fn failed(error: ReadlineError) -> Failure {
-    Failure::Refused(format!("the terminal cannot be used: {error}"))
+    Failure::Refused(format!("terminal error: {error}"))
 }
 
-/// `$XDG_STATE_HOME/quorate/history`, which is `~/.local/state` unless told otherwise: the XDG base
-/// directory specification names history as an example of what belongs there.
+/// `$XDG_STATE_HOME/quorate/history`, as the XDG specification recommends. `XDG_STATE_HOME`
+/// defaults to `~/.local/state`.
 fn history_file() -> Option<PathBuf> {
     let given = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from);
-    // A path that is not absolute is to be ignored.
+    // The specification says to ignore relative paths.
     let state = given.filter(|path| path.is_absolute());
     let state = state.or_else(|| Some(std::env::home_dir()?.join(".local/state")))?;
     Some(state.join("quorate").join("history"))
 }
 
-/// Makes the file where there is none, and sees to it that nobody else reads it: what is typed may be
-/// anything.
+/// Creates the file if needed and restricts it to its owner, since statements may contain secrets.
 fn private(file: &Path) -> std::io::Result<()> {
     if let Some(directory) = file.parent() {
         fs::create_dir_all(directory)?;
@@ -121,7 +120,7 @@ fn private(file: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// What the editor asks.
+/// Provides completion and multi-line validation to the editor.
 struct Help {
     names: Names,
 }
@@ -159,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn history_is_readable_by_its_owner_only_also_where_it_was_not() {
+    fn history_file_is_made_private() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("a/b/history");
         let mode = || fs::metadata(&file).unwrap().permissions().mode() & 0o777;
@@ -169,6 +168,6 @@ mod tests {
         fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).unwrap();
         private(&file).unwrap();
         assert_eq!(mode(), 0o600);
-        assert_eq!(fs::read_to_string(&file).unwrap(), "SELECT 1;\n", "nothing is lost");
+        assert_eq!(fs::read_to_string(&file).unwrap(), "SELECT 1;\n", "the contents are preserved");
     }
 }

@@ -1,4 +1,4 @@
-//! What went wrong, in words: what, why, and what to do.
+//! Converts client errors to shell messages and exit codes.
 
 use quorate_core::client::Layout;
 use quorate_core::shard::ShardError;
@@ -6,7 +6,8 @@ use quorate_io::client::{ConnectError, Error, SqlErrorKind};
 
 use crate::exit::Failure;
 
-/// What went wrong, in words, and how a script hears of it whose shell it ends.
+/// A shell error: its message, and the [`Failure`] variant that sets the exit code if it ends a
+/// script.
 #[derive(Debug)]
 pub(super) struct Problem {
     pub(super) said: String,
@@ -14,17 +15,17 @@ pub(super) struct Problem {
 }
 
 impl Problem {
-    /// Of a statement.
+    /// The error for a failed statement.
     pub(super) fn of(error: &Error, layout: &Layout) -> Self {
         Self { said: undone(error, layout), kind: kind(error) }
     }
 
-    /// That it is not known whether something was done.
+    /// An error whose outcome is unknown.
     pub(super) fn unknown(said: &str) -> Self {
         Self { said: said.to_owned(), kind: Failure::OutcomeUnknown }
     }
 
-    /// The same, with the line of the script that it is about.
+    /// Prefixes the message with a script line number.
     pub(super) fn on_line(self, line: usize) -> Self {
         Self { said: format!("line {line}: {}", self.said), ..self }
     }
@@ -34,14 +35,15 @@ impl Problem {
     }
 }
 
-/// The shell itself refuses.
+/// An error raised by the shell itself.
 impl From<String> for Problem {
     fn from(said: String) -> Self {
         Self { said, kind: Failure::Refused }
     }
 }
 
-/// As `quorate sql` tells it: above all, what is done or may be is told from what is not.
+/// Chooses the same exit code as `quorate sql`. Above all, it distinguishes writes that were or may
+/// have been applied from those that were not.
 fn kind(error: &Error) -> fn(String) -> Failure {
     match error {
         Error::OutcomeUnknown { .. } | Error::Closed => Failure::OutcomeUnknown,
@@ -64,45 +66,47 @@ fn kind(error: &Error) -> fn(String) -> Failure {
     }
 }
 
-/// Why there is no connection.
+/// Converts a connection error, adding advice.
 pub(crate) fn unconnected(error: &ConnectError) -> Failure {
     match error {
         ConnectError::Url { .. } | ConnectError::Tls { .. } => Failure::Usage(error.to_string()),
         ConnectError::Refused { reason } => Failure::NotAllowed(format!(
-            "the cluster does not let this client in: {reason}. Give a user's token with QUORATE_TOKEN, \
-             --token or --token-file, or, on a node's own machine, its data directory (--data)"
+            "the cluster rejected this client: {reason}. Pass a user token with QUORATE_TOKEN, \
+             --token or --token-file, or use --data on a node's host"
         )),
         ConnectError::Names { .. } | ConnectError::NoServer { .. } => Failure::NoNode(format!(
-            "{error}. See whether the nodes run (`quorate status`), and which address they serve clients \
-             at (`quorate start --client`, 2424 by default)"
+            "{error}. Check that the nodes are running (`quorate status`) and that this is their \
+             client address (`quorate start --client`, port 2424 by default)"
         )),
         ConnectError::Random => Failure::Refused(error.to_string()),
     }
 }
 
-/// Why a statement was not done.
+/// Describes why a statement failed.
 pub(crate) fn undone(error: &Error, layout: &Layout) -> String {
     match error {
         Error::Sql(sql) => match sql.kind {
-            SqlErrorKind::Timeout => format!("{sql}. Nothing of it was done"),
+            SqlErrorKind::Timeout => format!("{sql}. No changes were made"),
             _ => sql.to_string(),
         },
         Error::Shard(ShardError::NoQuorum { missing, needed, voters }) => {
             let names: Vec<String> = missing.iter().map(|node| layout.name_of(*node)).collect();
             format!(
-                "no quorum: {needed} of the {voters} servers that count for this shard are needed, and \
-                 these are not in reach: {}. Nothing was done; start one of them, or see `quorate \
+                "no quorum: this shard requires {needed} of its {voters} voting servers; \
+                 unreachable: {}. No changes were made; start one of them, or see `quorate \
                  status` for how to recover",
                 names.join(", ")
             )
         }
         Error::Shard(ShardError::CommittedBelowQuorum { .. } | ShardError::AlreadyDone { .. }) => {
-            format!("{error}. It is done: do not do it again")
+            format!("{error}. The write was applied; do not retry it")
         }
         Error::OutcomeUnknown { last } => {
-            format!("whether it was done is not known: {last}. Look before you do it again")
+            format!(
+                "outcome unknown: {last}. Check whether the statement was applied before retrying"
+            )
         }
-        Error::TimedOut { last } => format!("it was not done in the time that it had: {last}"),
+        Error::TimedOut { last } => format!("statement timed out and was not applied: {last}"),
         Error::Denied(reason) => format!(
             "{reason}. No changes were made. An admin token is valid only on its node's host; a \
              user's token (`quorate user token add NAME`) is valid everywhere"

@@ -1,15 +1,4 @@
-//! `quorate shell`: SQL as it is typed, or from a file, through whatever node is there.
-//!
-//! ```text
-//! connect       the way to the cluster
-//! session       what is connected, and what is asked there
-//! statement     where a statement ends
-//! editor        the line that is edited · completion what Tab offers
-//! script        statements from a file
-//! dot tell      commands of the shell · the cluster as tables
-//! output errors results, and what went wrong, in words
-//! used          which node is in use
-//! ```
+//! `quorate shell`: runs SQL interactively or from standard input, failing over between nodes.
 
 mod completion;
 mod connect;
@@ -40,14 +29,14 @@ use script::{Step, ToDo};
 use session::Session;
 pub(crate) use used::Used;
 
-/// How long looking up names for Tab may keep a prompt from coming.
+/// Maximum time that loading completion names may delay the prompt.
 const NAMES_MAX_WAIT: Duration = Duration::from_millis(300);
-/// Names are looked up again after this long: others make tables too.
+/// Completion names are reloaded after this long, since other clients also change the schema.
 const NAMES_AGE_MAX: Duration = Duration::from_secs(20);
 
-/// `quorate shell`.
+/// Runs `quorate shell`.
 pub(crate) fn run(args: &Shell) -> Result<(), Failure> {
-    // The client goes on by itself while a line is being typed.
+    // The client keeps running in the background while the user types.
     let runtime = crate::terminal::runtime()?;
     let connected = runtime.block_on(connect::connect(args))?;
     let mut session = Session::new(runtime, connected, args.mode)?;
@@ -71,7 +60,7 @@ fn from_input(session: &mut Session) -> Result<(), Failure> {
 fn interactive(session: &mut Session) -> Result<(), Failure> {
     session.interruptible = true;
     let (mut line, trouble) = Line::new()?;
-    println!("quorate {}; .help for help, .quit or Ctrl-D to leave", env!("CARGO_PKG_VERSION"));
+    println!("quorate {}; .help for help, .quit or Ctrl-D to exit", env!("CARGO_PKG_VERSION"));
     if let Some(trouble) = trouble {
         println!("{trouble}");
     }
@@ -106,14 +95,14 @@ fn interactive(session: &mut Session) -> Result<(), Failure> {
             }
             if let Err(problem) = statement(session, one.text) {
                 eprintln!("error: {}", printable(&problem.said));
-                // What comes behind it was meant to come behind it.
+                // Later statements may depend on this one.
                 break;
             }
         }
     }
 }
 
-/// Runs a statement and writes what it returned.
+/// Runs a statement and prints its result.
 fn statement(session: &Session, sql: &str) -> Result<(), Problem> {
     let (rows, took) = session.run(sql)?;
     show(&session.mode.written(&rows))?;
@@ -124,7 +113,7 @@ fn statement(session: &Session, sql: &str) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Runs a command; whether it goes on.
+/// Runs a dot command and returns whether to continue.
 fn command(session: &mut Session, line: &str) -> Result<bool, Problem> {
     match dot::run(session, line)? {
         Next::Show(text) => Ok(show(&text).map(|()| true)?),
@@ -137,7 +126,7 @@ fn show(text: &str) -> Result<(), String> {
     io::stdout().flush().map_err(|error| error.to_string())
 }
 
-/// What Tab may offer; as far as it is known.
+/// Loads the names for completion, on a best-effort basis.
 fn names(session: &Session) -> Names {
     let layout = session.layout();
     let mut places: Vec<String> =

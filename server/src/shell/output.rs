@@ -1,4 +1,4 @@
-//! Results on the screen or in a pipe.
+//! Formats query results as a table, JSON or CSV.
 
 use std::fmt::Write as _;
 
@@ -9,20 +9,20 @@ use quorate_io::client::{Rows, Value};
 use crate::databases::table;
 use crate::terminal::printable;
 
-/// How results are written.
+/// The output format for results.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
 pub(crate) enum Mode {
-    /// For people.
+    /// Human-readable table.
     #[default]
     Table,
-    /// One array of objects a statement, on a line of its own.
+    /// One JSON array of objects per statement.
     Json,
-    /// Comma-separated values, with a line of names.
+    /// Comma-separated values with a header row.
     Csv,
 }
 
 impl Mode {
-    /// All of them, as they are written.
+    /// The names of all modes.
     pub(super) const NAMES: [&str; 3] = ["table", "json", "csv"];
 
     pub(super) fn named(name: &str) -> Option<Self> {
@@ -42,7 +42,8 @@ impl Mode {
         }
     }
 
-    /// The result of a statement. What returns no columns is told only where a person reads.
+    /// Formats a statement's result. A statement without columns produces output only in table
+    /// mode.
     pub(super) fn written(self, rows: &Rows) -> String {
         let columns: Vec<&str> = rows.columns().collect();
         match self {
@@ -68,7 +69,8 @@ fn as_table(columns: &[&str], rows: &Rows) -> String {
     format!("{}\n{}\n", shown.trim_fmt(), counted(count))
 }
 
-/// A value as a person reads it. Control characters could make a terminal do anything: they are shown.
+/// Formats a value for a table. Control characters are escaped so that they cannot affect the
+/// terminal.
 fn cell(value: &Value) -> String {
     match value {
         Value::Null => "NULL".to_owned(),
@@ -79,7 +81,7 @@ fn cell(value: &Value) -> String {
     }
 }
 
-/// With a point in it, so that it is seen to be a real.
+/// Formats a real so that it is distinguishable from an integer.
 fn real(real: f64) -> String {
     match real {
         f64::INFINITY => "Inf".to_owned(),
@@ -96,8 +98,8 @@ fn hex(bytes: &[u8]) -> String {
     text + "'"
 }
 
-/// Objects whose members are in the order of the columns, however often a name is there: as SQLite's own
-/// shell writes them. A BLOB is `{"base64": "..."}`, as over HTTP.
+/// Formats rows as objects with keys in column order, keeping duplicate names, as the `sqlite3`
+/// shell does. A BLOB is `{"base64": "..."}`, as in the HTTP API.
 fn as_json(columns: &[&str], rows: &Rows) -> String {
     let names: Vec<String> = columns.iter().map(|name| json_text(name)).collect();
     let object = |values: &[Value]| {
@@ -118,7 +120,7 @@ fn json_value(value: &Value) -> String {
     match value {
         Value::Null => "null".to_owned(),
         Value::Integer(integer) => integer.to_string(),
-        // JSON has no infinity; a number that is larger than any is read as one.
+        // JSON has no infinity, so use a number that overflows to infinity when parsed.
         Value::Real(real) if real.is_infinite() => {
             if *real > 0.0 { "9.0e+999" } else { "-9.0e+999" }.to_owned()
         }
@@ -128,7 +130,7 @@ fn json_value(value: &Value) -> String {
     }
 }
 
-/// As RFC 4180 has it, but for the ends of lines, which are those of this system. NULL is empty.
+/// Formats rows as RFC 4180 CSV, but with `\n` line endings. NULL is an empty field.
 fn as_csv(columns: &[&str], rows: &Rows) -> String {
     let line = |fields: Vec<String>| fields.join(",") + "\n";
     let mut text = line(columns.iter().map(|name| csv_field(name)).collect());
@@ -146,7 +148,7 @@ fn csv_value(value: &Value) -> String {
     }
 }
 
-/// Quoted where it must be; an empty text too, so that it is not taken for NULL.
+/// Quotes a field if necessary. An empty string is quoted to distinguish it from NULL.
 fn csv_field(text: &str) -> String {
     let plain = !text.is_empty()
         && !text.contains([',', '"', '\n', '\r'])
@@ -160,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_written_so_that_they_can_be_told_apart() {
+    fn values_are_formatted_unambiguously() {
         assert_eq!(cell(&Value::Real(3.0)), "3.0");
         assert_eq!(cell(&Value::Blob(vec![0, 255])), "x'00ff'");
         assert_eq!(cell(&Value::Text("a\u{1b}[2Jb\nc".to_owned())), "a\\u{1b}[2Jb\nc");

@@ -1,4 +1,4 @@
-//! Statements from a file or a pipe, one after the other, until one fails.
+//! Reads a script from a file or pipe and runs it until the first error.
 
 use std::io::BufRead;
 
@@ -7,30 +7,31 @@ use quorate_io::engine::text::Scanner;
 use super::errors::Problem;
 use super::statement::split;
 
-/// The longest text without an end of a statement, in bytes. A server takes less; what is longer is not
-/// read to its end.
+/// Maximum bytes buffered without finding the end of a statement. It exceeds the server's request
+/// limit.
 const STATEMENT_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// One thing to do, and the line on which it begins, from 1.
+/// One item of a script and its starting line, counted from 1.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Step {
     pub(super) line: usize,
     pub(super) todo: ToDo,
 }
 
-/// What to do.
+/// A statement or dot command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum ToDo {
-    /// A statement.
+    /// An SQL statement.
     Sql(String),
-    /// For the shell itself.
+    /// A dot command.
     Dot(String),
 }
 
-/// Reads to the end, and hands over each step as soon as it is whole.
+/// Calls `step` for each item as soon as it is complete, until the input ends or `step` returns
+/// `false`.
 ///
 /// # Errors
-/// That of `step`, or what cannot be read; with its line.
+/// A read error or an error from `step`, with its line number.
 pub(super) fn read(
     mut input: impl BufRead,
     mut step: impl FnMut(Step) -> Result<bool, Problem>,
@@ -58,8 +59,8 @@ pub(super) fn read(
         scanner.feed(&line);
         if gathered.len() > STATEMENT_BYTES_MAX {
             return Err(format!(
-                "line {begins}: no statement is longer than {STATEMENT_BYTES_MAX} bytes: is there a \
-                 semicolon, or the end of a string, missing?"
+                "line {begins}: statement exceeds {STATEMENT_BYTES_MAX} bytes; a semicolon or \
+                 closing quote may be missing"
             )
             .into());
         }
@@ -102,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn each_statement_knows_its_line_and_the_last_needs_no_semicolon() {
+    fn steps_have_line_numbers_and_last_semicolon_is_optional() {
         let text =
             "-- a comment\nSELECT 1; SELECT\n2;\n.mode csv\n\nSELECT '\n.no command';\nSELECT 3";
         let expected = [
@@ -117,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_error_ends_it_and_names_its_line() {
+    fn first_error_stops_script_and_names_its_line() {
         let mut done = 0;
         let error = read("SELECT 1;\n\nSELECT 2;\nSELECT 3;".as_bytes(), |step| {
             if step.line == 3 {
@@ -128,13 +129,13 @@ mod tests {
         });
         let failure = error.unwrap_err().failure();
         assert_eq!((failure.to_string().as_str(), done), ("line 3: no", 1));
-        assert_eq!(failure.code(), 5, "it goes on being what it was");
+        assert_eq!(failure.code(), 5, "the error kind is preserved");
         let error = read(&b"SELECT 1;\n\xff;"[..], |_| Ok(true)).unwrap_err();
         assert_eq!(error.said, "line 2 is not UTF-8");
     }
 
     #[test]
-    fn a_text_whose_end_is_missing_is_not_gathered_without_a_bound() {
+    fn unterminated_statement_is_bounded() {
         let endless = format!("SELECT 1;\nSELECT '{}", "x\n".repeat(STATEMENT_BYTES_MAX / 2));
         let error = read(endless.as_bytes(), |_| Ok(true)).unwrap_err().said;
         assert!(error.starts_with("line 2: ") && error.contains("missing"), "{error}");

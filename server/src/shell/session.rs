@@ -1,4 +1,4 @@
-//! What a shell is connected to, and what it asks there.
+//! A shell session: its connection, current database and statement execution.
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -20,33 +20,33 @@ use crate::exit::Failure;
 use crate::http::sets_foreign_keys;
 use crate::terminal::printable;
 
-/// How long the first layout is waited for.
+/// Timeout for the first layout.
 const LAYOUT_MAX_WAIT: Duration = Duration::from_secs(2);
-/// Who waits for longer than this is told so.
+/// A notice is printed if a statement takes longer than this.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Begins what only reads, unless it turns out to write.
+/// First keywords of statements that are tried as reads.
 const READS: [&str; 5] = ["SELECT", "WITH", "VALUES", "EXPLAIN", "PRAGMA"];
-/// Begins what holds several statements together.
+/// First keywords of transaction control statements.
 const OF_TRANSACTIONS: [&str; 6] = ["BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE"];
-const BY_ITSELF: &str = "the shell runs each statement by itself, done or not done as a whole: there is \
-    nothing to begin or to commit. Several that are done together or not at all: \
-    `quorate sql DATABASE STATEMENT STATEMENT ...`; a whole SQLite database: `quorate restore DATABASE FILE`";
-const FOREIGN_KEYS: &str = "foreign keys are enforced or not for everybody who uses the database: nothing was \
-    changed. If that is meant: `quorate sql DATABASE \"PRAGMA foreign_keys = off\"`; to take over a whole \
-    SQLite database: `quorate restore DATABASE FILE`";
+const BY_ITSELF: &str = "transactions are not supported in the shell, which commits each statement separately. To run \
+     several statements atomically, use `quorate sql DATABASE STATEMENT STATEMENT ...`; to load a \
+     whole SQLite database, use `quorate restore DATABASE FILE`";
+const FOREIGN_KEYS: &str = "foreign_keys is a database-wide setting and cannot be set in the shell; nothing was changed. \
+     To change it for all clients, use `quorate sql DATABASE \"PRAGMA foreign_keys = off\"`; to \
+     load a whole SQLite database, use `quorate restore DATABASE FILE`";
 
 /// A shell's connection and settings.
 pub(super) struct Session {
     pub(super) runtime: Runtime,
     client: Client,
-    /// The node's data directory, if that led here.
+    /// The local node's data directory, if the shell connected through it.
     pub(super) data: Option<PathBuf>,
-    /// In use; `None`: none is.
+    /// The current database, if one is selected.
     database: Option<String>,
     shard: Option<String>,
     pub(super) mode: Mode,
     pub(super) timer: bool,
-    /// Ctrl-C ends a statement, and not the shell.
+    /// Ctrl-C interrupts the running statement instead of exiting.
     pub(super) interruptible: bool,
     used: Used,
     /// The change counters of the statements run since the database was selected.
@@ -84,7 +84,7 @@ impl Session {
         Ok(session)
     }
 
-    /// Where there is one database, it is the one that is meant.
+    /// Selects the only database, if there is exactly one.
     fn use_only(&mut self) {
         let layout = self.layout();
         let mut names: Vec<&str> = layout.shards.iter().map(|s| s.database.as_str()).collect();
@@ -95,10 +95,10 @@ impl Session {
         }
     }
 
-    /// Uses a database, or one shard of it, from now on.
+    /// Selects a database or one of its shards.
     ///
     /// # Errors
-    /// There is none of that name; which there are.
+    /// It does not exist. The message lists the alternatives.
     pub(super) fn use_shard(&mut self, database: &str, shard: Option<&str>) -> Result<(), String> {
         let layout = self.layout();
         if layout.cluster.is_some() && layout.shard(database, shard).is_none() {
@@ -115,22 +115,22 @@ impl Session {
         self.client.layout()
     }
 
-    /// The database and the shard in use.
+    /// The current database and shard.
     pub(super) fn place(&self) -> Option<(&str, &str)> {
         Some((self.database.as_deref()?, self.shard.as_deref().unwrap_or(MAIN)))
     }
 
-    /// The name of the node in use.
+    /// The name of the connected node.
     pub(super) fn node(&self) -> Option<String> {
         super::used::name(&self.client.view())
     }
 
-    /// What has become of the node in use since this was asked last, if it is another one.
+    /// Returns a notice if the connected node has changed since the last call.
     pub(super) fn switched(&mut self) -> Option<String> {
         self.used.follow(&self.client.view())
     }
 
-    /// What stands before what is typed.
+    /// The interactive prompt.
     pub(super) fn prompt(&self) -> String {
         let place = match (&self.database, &self.shard) {
             (None, _) => "(no database)".to_owned(),
@@ -141,10 +141,10 @@ impl Session {
         printable(&format!("{place}@{node}> "))
     }
 
-    /// Runs a statement; what it returned, and how long that took.
+    /// Runs a statement and returns its rows and duration.
     ///
     /// # Errors
-    /// In words.
+    /// The statement failed or is not supported in the shell.
     pub(super) fn run(&self, sql: &str) -> Result<(Rows, Duration), Problem> {
         if self.database.is_none() {
             return Err(none_in_use(&self.layout()).into());
@@ -153,7 +153,7 @@ impl Session {
             return Err(BY_ITSELF.to_owned().into());
         }
         if sets_foreign_keys(sql) {
-            // Dumps begin so, and mean one connection.
+            // SQLite dumps start with this pragma and expect it to affect only their connection.
             return Err(FOREIGN_KEYS.to_owned().into());
         }
         let began = Instant::now();
@@ -164,7 +164,8 @@ impl Session {
                     rows.map_err(|error| Problem::of(&error, &self.layout()))
                 }
                 () = self.waited(), if self.interruptible => Err(Problem::unknown(
-                    "given up: whether it was done, or still will be, is not known"
+                    "interrupted: outcome unknown; the statement may have been applied, or may \
+                     still be"
                 )),
             }
         });
@@ -172,7 +173,7 @@ impl Session {
         Ok((rows?, began.elapsed()))
     }
 
-    /// Ends with Ctrl-C. Who waits for long is told for what.
+    /// Completes on Ctrl-C. Prints a notice if the wait is long.
     async fn waited(&self) {
         let mut interrupted = std::pin::pin!(async {
             if tokio::signal::ctrl_c().await.is_err() {
@@ -186,14 +187,14 @@ impl Session {
         let view = self.client.view();
         let why = match (&view.using, view.problems().as_str()) {
             (Some(_), _) => String::new(),
-            (None, "") => ": no node answers".to_owned(),
-            (None, problems) => format!(": no node answers ({problems})"),
+            (None, "") => ": no node is reachable".to_owned(),
+            (None, problems) => format!(": no node is reachable ({problems})"),
         };
-        eprintln!("still waiting{}; Ctrl-C gives up", printable(&why));
+        eprintln!("still waiting{}; press Ctrl-C to stop waiting", printable(&why));
         interrupted.await;
     }
 
-    /// Reads for the shell itself, within a time that nobody minds.
+    /// Runs an internal query with a short timeout, ignoring errors.
     pub(super) fn look(&self, sql: &str, within: Duration) -> Option<Rows> {
         self.database.as_ref()?;
         let client = self.client.timeout(within);
@@ -201,12 +202,12 @@ impl Session {
     }
 }
 
-/// As a read, if it looks like one; a statement that then turns out to write is run as a write.
+/// Runs `sql` as a read if it looks like one, and retries it as a write if it turns out to write.
 async fn ask(client: &Client, state: &mut ConnectionState, sql: &str) -> Result<Rows, Error> {
     if READS.contains(&first_word(sql).as_str()) {
         match client.run_with_state(state, sql, false).await {
             Err(Error::Sql(error)) if error.kind == SqlErrorKind::ReadOnly => {}
-            // The copy here may lag, and lack a column that is new.
+            // The local copy may lag and lack a new column.
             Err(Error::Sql(error))
                 if error.kind == SqlErrorKind::Statement && first_word(sql) == "WITH" => {}
             answered => return answered,
@@ -222,22 +223,22 @@ fn missing(layout: &Layout, database: &str, shard: Option<&str>) -> String {
         Some(shard) if !shards.is_empty() => {
             let names: Vec<&str> = shards.iter().map(|shard| shard.name.as_str()).collect();
             let names = names.join(", ");
-            format!("the database '{database}' has no shard '{shard}'; it has {names}")
+            format!("database '{database}' has no shard '{shard}'; available shards: {names}")
         }
-        _ => format!("there is no database '{database}'; {}", those_there_are(layout)),
+        _ => format!("database '{database}' does not exist; {}", those_there_are(layout)),
     }
 }
 
 fn none_in_use(layout: &Layout) -> String {
-    format!("no database is in use: choose one with .use DATABASE; {}", those_there_are(layout))
+    format!("no database selected; choose one with .use DATABASE; {}", those_there_are(layout))
 }
 
 fn those_there_are(layout: &Layout) -> String {
     let mut names: Vec<&str> = layout.shards.iter().map(|shard| shard.database.as_str()).collect();
     names.dedup();
     match names.as_slice() {
-        [] => "there is none yet: make one with `quorate db create NAME`".to_owned(),
-        [one] => format!("there is {one}"),
-        several => format!("there are {}", several.join(", ")),
+        [] => "there are no databases yet: create one with `quorate db create NAME`".to_owned(),
+        [one] => format!("available database: {one}"),
+        several => format!("available databases: {}", several.join(", ")),
     }
 }

@@ -1,27 +1,27 @@
-//! Where a statement ends: SQLite's own rule (`sqlite3_complete`), so that what a person types there can
-//! be typed here, with strings, comments and the bodies of triggers.
+//! Finds the end of SQL statements using the rules of `sqlite3_complete`, including strings,
+//! comments and trigger bodies.
 
 use quorate_io::engine::text::{Scanner, Token, Tokens, statements};
 
 /// A statement, with its semicolon if it has one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Statement<'a> {
-    /// Its text, without what is blank around it.
+    /// The trimmed text.
     pub(super) text: &'a str,
-    /// How many line ends stand before its first word.
+    /// Number of newlines before its first word.
     pub(super) lines_before: usize,
-    /// Whether it has its end.
+    /// Whether it is terminated.
     pub(super) complete: bool,
 }
 
-/// Whether all statements of a text have their end, and no comment is open at the end.
+/// Whether every statement in `text` is terminated and no comment is open.
 pub(super) fn is_complete(text: &str) -> bool {
     let mut scanner = Scanner::default();
     scanner.feed(text);
     scanner.is_between()
 }
 
-/// The statements of a text; what is only blank or comment is none. The last one may not have its end.
+/// Splits text into statements, skipping empty ones. The last may be unterminated.
 pub(super) fn split(text: &str) -> Vec<Statement<'_>> {
     let offset = |part: &str| part.as_ptr().addr() - text.as_ptr().addr();
     let (mut counted, mut lines_before) = (0, 0);
@@ -37,7 +37,7 @@ pub(super) fn split(text: &str) -> Vec<Statement<'_>> {
     statements(text).into_iter().map(locate).collect()
 }
 
-/// The first word of a statement, in capitals; comments before it do not count.
+/// The statement's first word in upper case, ignoring leading comments.
 pub(super) fn first_word(text: &str) -> String {
     match Tokens(skip_space(text)).next() {
         Some(Token::Word(word)) => word.to_ascii_uppercase(),
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn a_statement_ends_with_a_semicolon_that_is_in_no_string_and_no_comment() {
+    fn semicolons_in_strings_and_comments_do_not_end_statement() {
         for complete in [
             "",
             "  \n",
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trigger_ends_with_its_end_and_nothing_before() {
+    fn trigger_ends_only_at_its_end_keyword() {
         let trigger = "CREATE TRIGGER x AFTER INSERT ON t BEGIN UPDATE t SET a = 1; DELETE FROM u;";
         for (text, complete) in [
             (trigger.to_owned(), false),
@@ -103,7 +103,7 @@ mod tests {
             (format!("{trigger} END x;"), false),
             (trigger.replace("CREATE", "create temp"), false),
             (trigger.replace("CREATE", "EXPLAIN CREATE"), false),
-            // Of a table that is called so it is not the beginning.
+            // A table named `trigger` does not start a trigger.
             ("CREATE TABLE trigger(a); ".to_owned(), true),
         ] {
             assert_eq!(is_complete(&text), complete, "{text}");
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_is_split_into_its_statements_and_each_knows_its_line() {
+    fn split_returns_statements_with_line_numbers() {
         let text = "-- first\nSELECT 1;\n\n/* two\nlines */ SELECT 2; SELECT 'a\nb';\nSELECT 3";
         let all = split(text);
         let lines: Vec<usize> = all.iter().map(|statement| statement.lines_before).collect();
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_one_by_one_come_to_the_same_as_all_at_once() {
+    fn incremental_scan_matches_whole_scan() {
         let text = "SELECT 'a\n;' /* x\n; */;\n-- y ;\nCREATE TRIGGER t AFTER INSERT ON u\nBEGIN SELECT\n\
             1; END\n;\n[a\n]\n;";
         let mut scanner = Scanner::default();
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_word_is_found_behind_comments() {
+    fn first_word_skips_comments() {
         assert_eq!(first_word("-- so\n/* and */ select 1"), "SELECT");
         assert_eq!(first_word("(1)"), "");
         assert_eq!(first_word("  "), "");
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn any_text_is_read_to_its_end_and_nothing_of_it_is_lost() {
+    fn split_handles_arbitrary_input() {
         for text in ["é;ü'", "'", "/", "/*", "-", "--", "[", "🙂;", "\u{0}x;"] {
             let joined: usize = split(text).iter().map(|statement| statement.text.len()).sum();
             assert!(joined <= text.len());

@@ -1,4 +1,4 @@
-//! What a shell knows of the cluster, as tables.
+//! Formats cluster information as tables for the shell's dot commands.
 
 use std::path::Path;
 
@@ -13,13 +13,13 @@ use crate::copy_status::CopyNews;
 use crate::databases::table;
 
 fn owner(layout: &Layout, shard: &LayoutShard) -> String {
-    shard.owner.map_or_else(|| "nobody".to_owned(), |owner| layout.name_of(owner))
+    shard.owner.map_or_else(|| "none".to_owned(), |owner| layout.name_of(owner))
 }
 
-/// `.databases`.
+/// The output of `.databases`.
 pub(super) fn databases(layout: &Layout) -> String {
     if layout.shards.is_empty() {
-        return "there are no databases; make one with `quorate db create NAME`\n".to_owned();
+        return "no databases; create one with `quorate db create NAME`\n".to_owned();
     }
     let mut shown = table(&["DATABASE", "SHARD", "OWNER", "COPIES"]);
     for shard in &layout.shards {
@@ -33,9 +33,9 @@ pub(super) fn databases(layout: &Layout) -> String {
     format!("{}\n", shown.trim_fmt())
 }
 
-/// `.servers`.
+/// The output of `.servers`.
 pub(super) fn servers(layout: &Layout, used: Option<&str>) -> String {
-    let mut shown = table(&["SERVER", "ID", "STATUS", "CLIENTS AT", "DATA CENTRES", ""]);
+    let mut shown = table(&["SERVER", "ID", "STATUS", "CLIENT ADDRESS", "DATA CENTRES", ""]);
     for server in &layout.servers {
         let status = if server.is_online { "ONLINE" } else { "AWAY" };
         let at = server.address.map_or_else(|| "-".to_owned(), |address| address.to_string());
@@ -47,10 +47,10 @@ pub(super) fn servers(layout: &Layout, used: Option<&str>) -> String {
     format!("{}\n", shown.trim_fmt())
 }
 
-/// `.layout`: a line a shard, a column a server.
+/// The output of `.layout`: one row per shard and one column per server.
 pub(super) fn layout(layout: &Layout) -> String {
     let Some(cluster) = layout.cluster else {
-        return "nothing is known of the cluster yet\n".to_owned();
+        return "the cluster layout has not been received yet\n".to_owned();
     };
     let head = format!("cluster {}  configuration {}\n", cluster.short(), layout.version.0);
     if layout.shards.is_empty() {
@@ -64,7 +64,10 @@ pub(super) fn layout(layout: &Layout) -> String {
         row.extend(layout.servers.iter().map(|server| mark(shard, server.node)));
         shown.add_row(row);
     }
-    format!("{head}\n{}\n\nX owns, o copies; what is not ONLINE is named\n", shown.trim_fmt())
+    format!(
+        "{head}\n{}\n\nX owner, o copy; a status is shown unless it is ONLINE\n",
+        shown.trim_fmt()
+    )
 }
 
 fn mark(shard: &LayoutShard, server: NodeId) -> String {
@@ -77,13 +80,13 @@ fn mark(shard: &LayoutShard, server: NodeId) -> String {
     }
 }
 
-/// What the node on a data directory knows of the copies of a database, if it answers.
+/// Fetches a database's copy status from the node running on `data`, if it responds.
 pub(super) fn asked(data: &Path, database: &str) -> Option<Vec<CopyNews>> {
     let target = Target::of(data);
     Client::find(&target).and_then(|client| client.get(&format!("/db/{database}/copies"))).ok()
 }
 
-/// `.sync`.
+/// The output of `.sync`.
 pub(super) fn copies(copies: &[CopyNews]) -> String {
     let mut shown = table(&["SHARD", "SERVER", "STATUS", "LSN", ""]);
     for copy in copies {
@@ -93,7 +96,7 @@ pub(super) fn copies(copies: &[CopyNews]) -> String {
     format!("{}\n", shown.trim_fmt())
 }
 
-/// What is said of a copy that is not whole.
+/// Describes the progress of an incomplete copy.
 fn what(copy: &CopyNews) -> String {
     match (&copy.progress, &copy.lacks) {
         (Some(progress), _) => {
@@ -101,7 +104,7 @@ fn what(copy: &CopyNews) -> String {
             let (done, total) = (HumanBytes(progress.done), HumanBytes(progress.total));
             format!("{done} of {total} from {}{left}", progress.donor)
         }
-        (None, Some(why)) => format!("cannot go on from the log: {why}"),
+        (None, Some(why)) => format!("cannot catch up from the log: {why}"),
         (None, None) if copy.state == "whole" => String::new(),
         (None, None) => copy.state.clone(),
     }
@@ -146,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn the_layout_shows_owner_copies_and_what_is_not_whole() {
+    fn layout_shows_owner_copies_and_unusual_status() {
         let shown = layout(&cluster());
         assert!(shown.contains("configuration 7"), "{shown}");
         let row = shown.lines().find(|line| line.contains("demo/main")).unwrap();
@@ -155,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_show_who_is_away_and_who_is_in_use() {
+    fn servers_table_marks_away_and_connected_servers() {
         let shown = servers(&cluster(), Some("n1"));
         let line = |name: &str| shown.lines().find(|line| line.contains(name)).unwrap();
         assert!(line("n1").contains("ONLINE") && line("n1").contains("in use"), "{shown}");

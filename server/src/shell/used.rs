@@ -1,13 +1,13 @@
-//! The node in use, and what is said when it is another one.
+//! Tracks which node a client is connected to, in order to report failovers.
 
 use quorate_core::NodeId;
 use quorate_io::client::View;
 
-/// The node that was in use when it was last looked.
+/// The node that the client was last seen connected to.
 pub(crate) struct Used {
     node: Option<NodeId>,
     name: String,
-    /// It was said that there is none.
+    /// The loss of the connection has already been reported.
     without: bool,
 }
 
@@ -16,7 +16,7 @@ impl Used {
         Self { node: view.using, name: name(view).unwrap_or_default(), without: false }
     }
 
-    /// One line, if another node is in use than before, or none any more.
+    /// Returns a one-line notice if the client has switched nodes, disconnected or reconnected.
     pub(crate) fn follow(&mut self, view: &View) -> Option<String> {
         let Some(using) = view.using else {
             if self.without {
@@ -26,7 +26,9 @@ impl Used {
             let problems = view.problems();
             let why = if problems.is_empty() { "" } else { ": " };
             let gone = if self.name.is_empty() { "the node" } else { &self.name };
-            return Some(format!("{gone} is gone; no other node answers yet{why}{problems}"));
+            return Some(format!(
+                "{gone} is unavailable; no other node is reachable yet{why}{problems}"
+            ));
         };
         let without = std::mem::take(&mut self.without);
         let now = name(view).unwrap_or_else(|| using.short());
@@ -34,14 +36,14 @@ impl Used {
         let same = self.node.replace(using) == Some(using);
         match (same, without) {
             (true, false) => None,
-            (true, true) => Some(format!("{now} is there again")),
-            (false, _) if before.is_empty() => Some(format!("using {now} now")),
-            (false, _) => Some(format!("{before} is gone; using {now} now")),
+            (true, true) => Some(format!("reconnected to {now}")),
+            (false, _) if before.is_empty() => Some(format!("now using {now}")),
+            (false, _) => Some(format!("{before} is unavailable; now using {now}")),
         }
     }
 }
 
-/// The name of the node in use.
+/// The name of the connected node.
 pub(crate) fn name(view: &View) -> Option<String> {
     view.using.map(|using| view.layout.name_of(using))
 }
@@ -68,21 +70,21 @@ mod tests {
     }
 
     #[test]
-    fn a_switch_is_told_once_with_both_names() {
+    fn failover_is_reported_once_with_both_names() {
         let mut used = Used::new(&view(Some(1)));
         assert_eq!(used.follow(&view(Some(1))), None);
-        assert_eq!(used.follow(&view(Some(2))).as_deref(), Some("n1 is gone; using n2 now"));
+        assert_eq!(used.follow(&view(Some(2))).as_deref(), Some("n1 is unavailable; now using n2"));
         assert_eq!(used.follow(&view(Some(2))), None);
     }
 
     #[test]
-    fn that_no_node_is_there_is_told_once_and_also_when_one_is_again() {
+    fn disconnect_and_reconnect_are_reported_once() {
         let mut used = Used::new(&view(Some(1)));
         let said = used.follow(&view(None)).unwrap();
-        assert!(said.starts_with("n1 is gone; no other"), "{said}");
+        assert!(said.starts_with("n1 is unavailable; no other"), "{said}");
         assert_eq!(used.follow(&view(None)), None);
-        assert_eq!(used.follow(&view(Some(1))).as_deref(), Some("n1 is there again"));
+        assert_eq!(used.follow(&view(Some(1))).as_deref(), Some("reconnected to n1"));
         assert!(used.follow(&view(None)).is_some());
-        assert_eq!(used.follow(&view(Some(2))).as_deref(), Some("n1 is gone; using n2 now"));
+        assert_eq!(used.follow(&view(Some(2))).as_deref(), Some("n1 is unavailable; now using n2"));
     }
 }

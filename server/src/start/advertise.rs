@@ -35,7 +35,8 @@ impl Endpoint {
         let ipv6_only = bind.is_ipv6() && !bind.is_unspecified();
         let usable = found.into_iter().filter(|ip| self.is_usable(*ip));
         let best = usable.min_by_key(|ip| (Some(*ip) != self.resolved, ip.is_ipv6() != ipv6_only));
-        let ip = best.ok_or("it has no address that other hosts can reach; check /etc/hosts")?;
+        let ip =
+            best.ok_or("the name has no address that other hosts can reach; check /etc/hosts")?;
         if self.resolved.replace(ip) != Some(ip) {
             info!(setting = self.setting, host = self.address.host, %ip, "advertising address");
         }
@@ -93,7 +94,8 @@ impl Advertise {
         for endpoint in advertise.endpoints() {
             if endpoint.address.host.parse().is_ok_and(|ip| !endpoint.is_usable(ip)) {
                 return Err(Failure::Usage(format!(
-                    "{} {}: other hosts cannot connect to this address; give one that they can reach",
+                    "{} {}: other hosts cannot connect to this address; specify one that they can \
+                     reach",
                     endpoint.setting, endpoint.address.host
                 )));
             }

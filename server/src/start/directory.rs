@@ -1,4 +1,4 @@
-//! Taking possession of the data directory.
+//! Checks, takes ownership of and locks the data directory.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -13,8 +13,8 @@ use tracing::warn;
 use crate::cli::Start;
 use crate::exit::Failure;
 
-/// What may lie in a directory that no node was made in yet: what an interrupted first start, a
-/// backup or the system of a fresh disk leaves there.
+/// Entries allowed in an uninitialized data directory. They are left by an interrupted first start,
+/// a backup or a fresh file system.
 const OURS: [&str; 17] = [
     "lock",
     "log",
@@ -35,22 +35,23 @@ const OURS: [&str; 17] = [
     "tmp",
 ];
 
-/// Goes on as the user whom the directory belongs to, if this is root, as after `sudo quorate start`: what root made
-/// there its owner could not write, and root would follow whatever links he has put there.
+/// If running as root on another user's directory, as with `sudo quorate start`, re-executes as
+/// that user. Otherwise root would create files that the owner cannot write, and would follow
+/// symlinks that the owner controls.
 ///
 /// # Errors
-/// [`Failure::Refused`]: he may not run this program.
+/// [`Failure::Refused`] if the owner cannot execute this program.
 pub(crate) fn become_its_owner(data: &Path) -> Result<(), Failure> {
     let owner = match data.metadata() {
         Ok(found) if geteuid().is_root() && found.uid() != 0 => found,
         _ => {
-            // By the path below the system would call it `exe`.
+            // After a re-exec through `/proc/self/exe`, the process would be named `exe`.
             let _ = fs::write("/proc/self/comm", "quorate");
             return Ok(());
         }
     };
     let (shown, user) = (data.display(), owner.uid());
-    eprintln!("quorate: {shown} belongs to the user {user}: going on as that one");
+    eprintln!("quorate: {shown} is owned by user {user}; switching to that user");
     let mut args = std::env::args_os();
     // The link in /proc also works if the owner cannot enter the executable's directory.
     let program = if cfg!(target_os = "linux") {
@@ -62,15 +63,16 @@ pub(crate) fn become_its_owner(data: &Path) -> Result<(), Failure> {
     command.arg0(args.next().unwrap_or_else(|| "quorate".into())).args(args);
     let error = command.uid(user).gid(owner.gid()).exec();
     Err(Failure::Refused(format!(
-        "{shown} belongs to the user {user}, who cannot run this program ({error}): run it as that one"
+        "{shown} is owned by user {user}, but switching to that user failed ({error}); run the \
+         command as that user"
     )))
 }
 
-/// Locks the directory; with `--new-identity` what it holds is moved aside.
+/// Locks the directory. With `--new-identity`, moves its contents aside.
 ///
 /// # Errors
-/// [`Failure::Storage`] if another process has it or it cannot be used, [`Failure::Usage`] if it
-/// is somebody else's.
+/// [`Failure::Storage`] if it is locked or unusable; [`Failure::Usage`] if it contains unrelated
+/// files.
 pub(super) fn lock(args: &Start) -> Result<DataDir, Failure> {
     let data = args.data.as_path();
     refuse_foreign(data)?;
@@ -82,24 +84,25 @@ pub(super) fn lock(args: &Start) -> Result<DataDir, Failure> {
         match aside.filter(|_| was_node) {
             Some(aside) => warn!(
                 %id, aside = %aside.display(),
-                "a new identity: what the directory held was moved aside, nothing was deleted. To \
-                 take the place of the server it was, give that one's --name once it is AWAY"
+                "created a new identity; the previous data was moved aside, nothing was deleted. \
+                 To replace the old server, start with its --name once it is AWAY"
             ),
             None => {
-                warn!(%id, "--new-identity: the directory held no node, there was nothing to move")
+                warn!(%id, "--new-identity: the directory was not initialized, so nothing was moved")
             }
         }
     }
     Ok(dir)
 }
 
-/// A directory with other things in it was named by mistake: a node would mix with them.
+/// Rejects an uninitialized directory that contains unrelated files, since it was probably
+/// specified by mistake.
 fn refuse_foreign(data: &Path) -> Result<(), Failure> {
     if store::is_data_dir(data) {
         return Ok(());
     }
     let Ok(entries) = fs::read_dir(data) else {
-        // Not there yet, or not readable: locking it tells.
+        // The directory is missing or unreadable; locking it will create it or report the error.
         return Ok(());
     };
     let foreign = entries
@@ -108,8 +111,8 @@ fn refuse_foreign(data: &Path) -> Result<(), Failure> {
     match foreign {
         None => Ok(()),
         Some(name) => Err(Failure::Usage(format!(
-            "{} is not the data directory of a node, and it is not empty: there is '{name}' in it. \
-             Give an empty or a new directory with --data",
+            "{} is not a Quorate data directory and is not empty (found '{name}'); use a new or \
+             empty directory for --data",
             data.display()
         ))),
     }

@@ -1,8 +1,8 @@
-//! `ports.json`: where the node listened last, to be found there again.
+//! `ports.json`, which records the ports of the last start so that the node can reuse them.
 //!
-//! By default a node takes the first free port of a range. If it took another one at each start, two
-//! that restart at the same moment could change places, and whoever remembers an address (a list of
-//! members, a client, a monitor) would find somebody else there.
+//! By default a node takes the first free port of a range. Without this file, two nodes that
+//! restart together could swap ports, and member lists, clients and monitors would reach the wrong
+//! node.
 
 use std::fs;
 use std::io;
@@ -15,35 +15,35 @@ use crate::presence::replace;
 
 const FILE: &str = "ports.json";
 
-/// The ports of the last start, tried before all others.
+/// The ports of the last start, which are tried first.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub(super) struct Ports {
-    /// For nodes.
+    /// The node-to-node port.
     pub(super) node: Option<u16>,
-    /// For HTTP.
+    /// The HTTP port.
     pub(super) http: Option<u16>,
-    /// For clients.
+    /// The native-protocol port.
     #[serde(default)]
     pub(super) client: Option<u16>,
 }
 
 impl Ports {
-    /// Reads them; none if there are none. They are a help, so that no trouble with them stops a node.
+    /// Reads the file. The ports are only a hint, so any error yields the empty default.
     pub(super) fn read(data: &Path) -> Self {
         let read = || Ok(serde_json::from_slice(&fs::read(data.join(FILE))?)?);
         read().unwrap_or_else(|error: io::Error| {
             if error.kind() != io::ErrorKind::NotFound {
                 let file = data.join(FILE);
-                warn!(file = %file.display(), %error, "unreadable: the first free ports are taken");
+                warn!(file = %file.display(), %error, "cannot read the saved ports; using the first free ports");
             }
             Self::default()
         })
     }
 
-    /// Writes them.
+    /// Writes the file atomically.
     ///
     /// # Errors
-    /// What the system says.
+    /// Any I/O error.
     pub(super) fn write(self, data: &Path) -> io::Result<()> {
         replace(&data.join(FILE), &serde_json::to_vec(&self)?)
     }
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_read_as_they_were_written_and_damage_costs_nothing_else() {
+    fn ports_round_trip_and_corrupt_file_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(Ports::read(dir.path()), Ports::default());
         let ports = Ports { node: Some(2435), http: Some(2481), client: None };

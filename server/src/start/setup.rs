@@ -1,4 +1,4 @@
-//! From flags, environment and files to what the node is started with.
+//! Builds a node's startup configuration from flags, environment variables and files.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ use super::{discovery, loopback};
 use crate::cli::{Listen, Start};
 use crate::exit::Failure;
 
-/// Everything a node needs but its directory; used again if it takes on another identity.
+/// Everything that a node needs except its directory. Reused when the node changes identity.
 #[derive(Debug)]
 pub(super) struct Prepared {
     node: NodeConfig,
@@ -30,18 +30,18 @@ pub(super) struct Prepared {
     pub(super) advertise: Advertise,
     /// Whether the node stays on loopback because no password was given.
     pub(super) loopback_default: bool,
-    /// What an operator should do something about: said in the log, and with the status.
+    /// Warnings for the operator, shown in the log and in the status.
     pub(super) warnings: Vec<String>,
-    /// Of databases that are made at this node without any.
+    /// Default rules for databases created through this node.
     pub(super) rules: DatabaseRules,
-    /// The database of drivers whose URL names none.
+    /// The default database for libSQL drivers.
     pub(super) default_database: Option<String>,
 }
 
-/// Reads and checks everything. Nothing has been started or written.
+/// Reads and validates the configuration without starting or writing anything.
 ///
 /// # Errors
-/// [`Failure::Usage`]: what is wrong, where, and what is allowed.
+/// [`Failure::Usage`] naming the invalid setting.
 pub(super) fn prepare(args: &Start) -> Result<Prepared, Failure> {
     let settings = settings(args)?;
     if let Some(name) = &args.name {
@@ -67,7 +67,7 @@ pub(super) fn prepare(args: &Start) -> Result<Prepared, Failure> {
         group: settings.group.clone(),
         default_password: settings.password_is_public(),
         local_access: None,
-        // Known when the port is bound.
+        // A placeholder until the port is bound.
         addresses: NodeConfig::loopback("", 0).addresses,
         found_where_heard: false,
         seeds: Vec::new(),
@@ -100,13 +100,13 @@ pub(super) fn prepare(args: &Start) -> Result<Prepared, Failure> {
 }
 
 impl Prepared {
-    /// The port of the last start is tried before all others, where there is a choice.
+    /// Sets the port to try first, unless one is configured explicitly.
     pub(super) fn prefer_port(&mut self, port: Option<u16>) {
         self.net.port_preferred = port;
     }
 
-    /// For the next identity; `http` and `client`: where these listen. What only this machine reaches
-    /// is told to others only where the node itself stays on the machine.
+    /// Builds the runtime setup for the next identity. `http` and `client` are the listen
+    /// addresses. Loopback addresses are advertised only if the node itself is on loopback.
     pub(super) fn setup(&self, http: Option<SocketAddr>, client: Option<SocketAddr>) -> Setup {
         Setup {
             node: self.node.clone(),
@@ -117,7 +117,8 @@ impl Prepared {
         }
     }
 
-    /// The node's cluster has ended: the next identity keeps the name and knows where to go.
+    /// Prepares the next identity after a dissolution: it keeps the name and uses `addresses` as
+    /// seeds.
     pub(super) fn follow(&mut self, name: String, addresses: Vec<SocketAddr>) {
         self.node.name.get_or_insert(name);
         self.node.seeds = addresses;
@@ -155,7 +156,7 @@ fn settings(args: &Start) -> Result<Settings, Failure> {
     }
     if let Some(group) = &args.group {
         if group.is_empty() || group.len() > 255 {
-            return Err(Failure::Usage("--group: give 1 to 255 bytes".to_owned()));
+            return Err(Failure::Usage("--group must be 1 to 255 bytes long".to_owned()));
         }
         settings.group.clone_from(group);
     }
@@ -163,8 +164,8 @@ fn settings(args: &Start) -> Result<Settings, Failure> {
         settings.password = password(path)?;
     }
     discovery::configure(args, &mut settings)?;
-    // All nodes are started alike: whoever is listed without a port is at the one given here. Port 0,
-    // which the system chooses, says nothing of the others.
+    // Nodes are usually started with the same flags, so assume `--port` for members listed without
+    // one. Port 0 says nothing about the other nodes.
     if let (Some(port @ 1..), Some(members)) = (args.port, &mut settings.members) {
         members.port.first = port;
     }
@@ -187,19 +188,19 @@ fn wrong(flag: &str, error: &ConfigError) -> Failure {
     Failure::Usage(format!("{flag}: {error}"))
 }
 
-/// The first line of the file.
+/// Reads the cluster password from the first line of the file.
 fn password(path: &Path) -> Result<Secret, Failure> {
     let shown = path.display();
     let wrong = |what: &str| Failure::Usage(format!("--password-file {shown}: {what}"));
     let text = fs::read_to_string(path).map_err(|error| wrong(&error.to_string()))?;
     let line = text.lines().next().unwrap_or_default();
     if line.is_empty() {
-        return Err(wrong("its first line is empty; it must be the group's password"));
+        return Err(wrong("the first line is empty; it must contain the cluster password"));
     }
     if let Ok(meta) = fs::metadata(path)
         && meta.permissions().mode() & 0o077 != 0
     {
-        warn!(file = %shown, "others on this machine can read the password file: chmod 600 ends that");
+        warn!(file = %shown, "password file is accessible to other users; restrict it with chmod 600");
     }
     Ok(Secret::new(line.to_owned()))
 }
@@ -220,8 +221,8 @@ fn warnings(args: &Start, settings: &Settings) -> Vec<String> {
             && args.tls_cert.is_none()
         {
             warnings.push(format!(
-                "{what}: {address} is reached from other machines, unencrypted: whoever listens on \
-                 the way reads data, tokens and passwords. Give --tls-cert and --tls-key."
+                "{what}: {address} is reachable from other hosts without TLS, so data, tokens and \
+                 passwords are sent unencrypted. Set --tls-cert and --tls-key."
             ));
         }
     }
@@ -237,8 +238,8 @@ fn net(args: &Start, settings: &Settings) -> NetConfig {
     if let Some(encryption) = &settings.encryption {
         info!(
             algorithm = encryption.algorithm,
-            "symmetric encryption: its passphrase, salt and count go into the key; the cipher is a \
-             modern authenticated one whatever the algorithm is called"
+            "symmetric encryption enabled: passphrase, salt and iteration count are used for key \
+             derivation; the configured algorithm is replaced by an authenticated cipher"
         );
     }
     let credentials =
@@ -282,17 +283,17 @@ mod tests {
           <member>10.0.0.1</member><member>10.0.0.2:99</member>
         </tcp-ip></join></network></hazelcast>"#;
 
-    /// What `quorate start` with these flags is told.
+    /// Parses `quorate start` with these flags.
     fn started(flags: &[&str]) -> Start {
         let all = ["quorate", "start"].iter().chain(flags);
         match Cli::try_parse_from(all).unwrap().command {
             Command::Start(start) => *start,
-            _ => unreachable!("it was told to start"),
+            _ => unreachable!("the subcommand is start"),
         }
     }
 
     #[test]
-    fn a_member_without_a_port_is_sought_at_the_port_given_by_flag() {
+    fn port_flag_applies_to_members_without_port() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("hazelcast.xml");
         fs::write(&file, LIST).unwrap();
@@ -310,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_copies_are_fetched_no_faster_than_told() {
+    fn copy_rate_flag_sets_transfer_limit() {
         let rate =
             |flags: &[&str]| prepare(&started(flags)).unwrap().node.shards.unwrap().copy_rate_max;
         assert_eq!(rate(&["--copy-rate", "5"]), Some(5_000_000));

@@ -1,27 +1,27 @@
-//! A table with a column for each server, which stays readable where there are many: what does not fit
-//! the terminal is cut between columns, and names that are too long give way to numbers.
+//! A table with one column per server. If it is wider than the terminal, it is split between
+//! columns and server names are replaced with numbers.
 
 use comfy_table::{Attribute, Cell, CellAlignment, ContentArrangement, Table, presets};
 
-/// A table whose last columns are servers.
+/// A table with some leading columns followed by one column per server.
 pub(super) struct Grid {
-    /// Headings of the columns before those.
+    /// Headings of the leading columns.
     pub(super) lead: Vec<&'static str>,
-    /// Server by server: its name, and what is said of it in the heading, or nothing.
+    /// Each server's name and an optional state shown below it.
     pub(super) servers: Vec<(String, String)>,
     pub(super) rows: Vec<Row>,
 }
 
-/// One row.
+/// One row of a [`Grid`].
 pub(super) struct Row {
-    /// What stands before the servers. The first is repeated where the table is cut.
+    /// The leading cells. The first is repeated in each block of a split table.
     pub(super) lead: Vec<String>,
-    /// One a server.
+    /// One cell per server.
     pub(super) cells: Vec<String>,
 }
 
 impl Grid {
-    /// As text; `width` is that of the terminal, if there is one.
+    /// Renders the table. `width` is the terminal width, if there is a terminal.
     pub(super) fn render(&self, width: Option<usize>, colors: bool) -> String {
         let names: Vec<String> = self.servers.iter().map(|(name, _)| name.clone()).collect();
         let numbers: Vec<String> = (1..=names.len()).map(|number| number.to_string()).collect();
@@ -35,7 +35,7 @@ impl Grid {
         format!("{legend}\n{}", self.blocks(&numbers, GAP_SMALL, &numbered, colors))
     }
 
-    /// Which servers stand side by side, as ranges; at least one in each.
+    /// Splits the server columns into ranges that fit `width`, with at least one column each.
     fn cut(
         &self,
         headings: &[String],
@@ -51,7 +51,7 @@ impl Grid {
             let (mut used, mut end) = (0, first);
             while end < headings.len() {
                 used += self.server_width(headings, end) + gap;
-                // The last gap of a line may be cut off.
+                // The trailing gap of a line does not need to fit.
                 if end > first && room(first).is_some_and(|room| used > room + gap) {
                     break;
                 }
@@ -114,16 +114,16 @@ impl Grid {
     }
 }
 
-/// Between two columns.
+/// Spaces between columns.
 const GAP: usize = 2;
-/// Between two servers where there are many.
+/// Spaces between numbered server columns.
 const GAP_SMALL: usize = 1;
 
 fn length(text: &str) -> usize {
     text.chars().count()
 }
 
-/// These, side by side, in as many lines as they need.
+/// Joins `items`, wrapping lines at `width`.
 pub(super) fn wrapped(items: &[String], width: Option<usize>) -> String {
     let mut lines: Vec<String> = Vec::new();
     for item in items {

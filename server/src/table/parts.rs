@@ -1,4 +1,4 @@
-//! The parts of `quorate status` that are gathered from all servers.
+//! Renders the optional sections of `quorate status`: shards, latency and traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -9,14 +9,14 @@ use super::grid::{Grid, Row, wrapped};
 use crate::gathered::{LatencyShown, MARKS, PairLatency, PairMessages, ShardRow, Tallies, Writes};
 use crate::view::{ServerHealth, StatusView};
 
-/// How wide the terminal is, if there is one, and whether it shows colors.
+/// The terminal's width, if there is a terminal, and whether to use colors.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Screen {
     pub(crate) width: Option<usize>,
     pub(crate) colors: bool,
 }
 
-/// The servers as headings: their names, and what is wrong with them.
+/// Column headings: each server's name and its state, unless it is healthy.
 fn servers(view: &StatusView) -> Vec<(String, String)> {
     let silent = |name: &str| view.gathered.unanswered.iter().any(|one| one.server == name);
     let state = |name: &str, status| match status {
@@ -29,7 +29,7 @@ fn servers(view: &StatusView) -> Vec<(String, String)> {
     all.map(|s| (s.name.clone(), state(&s.name, s.status).to_owned())).collect()
 }
 
-/// Owners and copies, a table for each database.
+/// Renders owners and copies, with one table per database.
 pub(super) fn shards(text: &mut String, view: &StatusView, screen: Screen) {
     let Some(shards) = &view.gathered.shards else { return };
     if shards.is_empty() {
@@ -54,9 +54,9 @@ pub(super) fn shards(text: &mut String, view: &StatusView, screen: Screen) {
         .map(|(mark, meaning)| format!("{mark} {meaning}"))
         .collect();
     if marks.iter().any(|mark| mark.ends_with('%')) {
-        legend.push("% received of a whole copy".to_owned());
+        legend.push("% full sync progress".to_owned());
     }
-    legend.push("W, R copies that a write, a read needs".to_owned());
+    legend.push("W, R write and read quorum".to_owned());
     let _ = writeln!(text, "\n{}", wrapped(&legend, screen.width));
 }
 
@@ -77,7 +77,7 @@ fn shard_row(view: &StatusView, shard: &ShardRow) -> Row {
     Row { lead, cells: view.servers.iter().map(|server| cell(&server.name)).collect() }
 }
 
-/// What is wrong, as far as it was gathered.
+/// The problems found in the cluster statistics.
 pub(super) fn reasons(view: &StatusView) -> Vec<String> {
     let gathered = &view.gathered;
     let mut reasons: Vec<String> = Vec::new();
@@ -86,22 +86,24 @@ pub(super) fn reasons(view: &StatusView) -> Vec<String> {
         if let Some(why) = &shard.why {
             reasons.push(match shard.writes {
                 Writes::Unknown => {
-                    format!("WRITES: whether {name} takes them is not known: {why}.")
+                    format!("WRITES: cannot determine whether {name} is writable: {why}.")
                 }
-                Writes::NoInserts => format!("INSERTS: {name} takes none: {why}."),
-                Writes::Yes | Writes::No => format!("WRITES: {name} takes none: {why}."),
+                Writes::NoInserts => format!("INSERTS: {name} rejects inserts: {why}."),
+                Writes::Yes | Writes::No => format!("WRITES: {name} is not writable: {why}."),
             });
         }
         if !shard.awaited.is_empty() {
             let servers = shard.awaited.join(", ");
-            reasons.push(format!("AWAITED: {name} is to have copies on {servers}, not here yet."));
+            reasons.push(format!(
+                "AWAITED: {name} is placed on servers that have not joined: {servers}."
+            ));
         }
     }
     for pair in gathered.latency.iter().flatten() {
         let late = pair.measured.filter(|m| m.waiting_us >= 1_000_000);
         if let Some(LatencyShown { waiting_us, behind, .. }) = late {
             reasons.push(format!(
-                "BEHIND: {} has not acknowledged {behind} entries of {}; the oldest waits for {} s.",
+                "BEHIND: {} has not acknowledged {behind} entries from {}; the oldest is {} s old.",
                 pair.to,
                 pair.from,
                 waiting_us / 1_000_000
@@ -112,12 +114,12 @@ pub(super) fn reasons(view: &StatusView) -> Vec<String> {
     let silent: Vec<String> = silent.collect();
     if !silent.is_empty() {
         let silent = silent.join(", ");
-        reasons.push(format!("NO ANSWER: {silent}. What they would tell is shown as `?`."));
+        reasons.push(format!("NO ANSWER: {silent}. Their values are shown as `?`."));
     }
     reasons
 }
 
-/// A row and a column for each server; `cell` of each pair, in which nothing is said of oneself.
+/// Renders a server-by-server matrix, calling `cell` for each pair of different servers.
 fn matrix(view: &StatusView, screen: Screen, cell: impl Fn(&str, &str) -> String) -> String {
     let servers = servers(view);
     let row = |from: &String| {
@@ -132,7 +134,7 @@ fn matrix(view: &StatusView, screen: Screen, cell: impl Fn(&str, &str) -> String
         .render(screen.width, screen.colors)
 }
 
-/// Between owners and their followers.
+/// Renders replication latency between owners and followers.
 pub(super) fn latency(text: &mut String, view: &StatusView, screen: Screen) {
     let Some(pairs) = &view.gathered.latency else { return };
     let pairs: BTreeMap<(&str, &str), &PairLatency> =
@@ -144,7 +146,7 @@ pub(super) fn latency(text: &mut String, view: &StatusView, screen: Screen) {
     let table = matrix(view, screen, cell);
     let _ = writeln!(
         text,
-        "\nlatency: from when an owner sends entries until they are durable at the other\n\
+        "\nlatency: from an owner sending entries until they are durable on the follower\n\
          average/worst of the last minute in ms; - no writes, + still waiting\n{table}"
     );
 }
@@ -160,7 +162,7 @@ fn latency_cell(measured: LatencyShown) -> String {
     }
 }
 
-/// Milliseconds, with what digits tell something.
+/// Formats microseconds as milliseconds, with fewer decimals for larger values.
 fn ms(us: u64) -> String {
     match us {
         0..1_000 => format!("0.{:02}", us / 10),
@@ -169,7 +171,7 @@ fn ms(us: u64) -> String {
     }
 }
 
-/// Over the links.
+/// Renders the traffic between servers.
 pub(super) fn messages(text: &mut String, view: &StatusView, screen: Screen) {
     let Some(pairs) = &view.gathered.messages else { return };
     let of: BTreeMap<(&str, &str), &PairMessages> =
@@ -190,16 +192,13 @@ pub(super) fn messages(text: &mut String, view: &StatusView, screen: Screen) {
         let (queued, dropped) = (sent.queued.messages, sent.dropped.messages);
         Some(format!("{}/{}/{}", sent.links, short(queued), short(dropped)))
     });
-    let _ = writeln!(text, "\nmessages sent, as the sender counts them: messages/bytes\n{sent}");
-    let _ = writeln!(text, "\nmessages received, as the receiver counts them\n{received}");
-    let _ = writeln!(
-        text,
-        "\nlinks since the start/messages waiting to be sent/dropped with a link\n{links}"
-    );
+    let _ = writeln!(text, "\nmessages sent, counted by the sender: messages/bytes\n{sent}");
+    let _ = writeln!(text, "\nmessages received, counted by the receiver\n{received}");
+    let _ = writeln!(text, "\nlinks established/messages queued/messages dropped\n{links}");
     let _ = writeln!(text, "\n{}", by_kind(pairs, screen));
 }
 
-/// What all that answered have sent and received, by kind.
+/// Renders the total traffic of all responding servers by message kind.
 fn by_kind(pairs: &[PairMessages], screen: Screen) -> String {
     let mut kinds: BTreeMap<&str, [Tally; 2]> = BTreeMap::new();
     for pair in pairs {
@@ -227,7 +226,7 @@ fn by_kind(pairs: &[PairMessages], screen: Screen) -> String {
     .render(screen.width, screen.colors)
 }
 
-/// A number in at most four characters.
+/// Formats a number in at most four characters.
 fn short(number: u64) -> String {
     const UNITS: [&str; 7] = ["", "k", "M", "G", "T", "P", "E"];
     let (mut unit, mut size) = (0, 1);

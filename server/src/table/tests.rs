@@ -1,3 +1,5 @@
+//! Tests of the `quorate status` summary, server table and problem list.
+
 use std::net::SocketAddr;
 
 use quorate_core::NoQuorum;
@@ -70,10 +72,10 @@ pub(super) fn view() -> StatusView {
 }
 
 #[test]
-fn every_server_and_its_marks_are_on_one_line_each() {
+fn each_server_has_one_line_with_its_marks() {
     let text = render(&view(), true, PIPE);
     let line = |name: &str| text.lines().find(|l| l.trim_start().starts_with(name)).unwrap();
-    assert!(line("db1").contains("coordinator") && line("db1").contains("(asked)"));
+    assert!(line("db1").contains("coordinator") && line("db1").contains("(self)"));
     assert!(line("db2").contains("tie-breaker") && line("db2").contains("42 ms ago"));
     assert!(line("db3").contains("AWAY") && line("db3").contains("never"));
     assert!(line("db3").contains("older release"));
@@ -81,7 +83,7 @@ fn every_server_and_its_marks_are_on_one_line_each() {
 }
 
 #[test]
-fn a_lost_quorum_names_who_is_missing() {
+fn lost_quorum_lists_missing_servers() {
     let no_quorum = NoQuorum {
         missing: vec!["db2".into(), "db3".into()],
         tie_breaker: None,
@@ -94,7 +96,7 @@ fn a_lost_quorum_names_who_is_missing() {
 }
 
 #[test]
-fn everything_that_is_wrong_is_said() {
+fn every_problem_is_reported() {
     let text = render(
         &StatusView {
             damaged: true,
@@ -124,7 +126,7 @@ fn everything_that_is_wrong_is_said() {
 }
 
 #[test]
-fn a_copy_that_is_not_whole_says_what_it_lacks_and_how_far_it_is() {
+fn incomplete_copy_shows_reason_or_progress() {
     let copy = CopyNews {
         database: "demo".to_owned(),
         shard: "main".to_owned(),
@@ -144,7 +146,7 @@ fn a_copy_that_is_not_whole_says_what_it_lacks_and_how_far_it_is() {
         generation: None,
         order: None,
     };
-    let why = "the database file is not there".to_owned();
+    let why = "the database file is missing".to_owned();
     let lacking = CopyNews {
         server: "db3".to_owned(),
         state: "lacking".to_owned(),
@@ -154,22 +156,23 @@ fn a_copy_that_is_not_whole_says_what_it_lacks_and_how_far_it_is() {
     };
     let text = render(&StatusView { copies: vec![copy, lacking], ..view() }, true, PIPE);
     let flat = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let receives = "COPY: demo/main on db2 is fetched from db3: 50.00 MiB of 200.00 MiB at 10.00 MiB/s, 15 s left.";
+    let receives = "COPY: demo/main on db2 is syncing from db3: 50.00 MiB of 200.00 MiB at 10.00 MiB/s, 15 s \
+         left.";
     assert!(flat.contains(receives), "{text}");
-    let lacks = "COPY: demo/main on db3 cannot go on: the database file is not there.";
+    let lacks = "COPY: demo/main on db3 needs a full sync: the database file is missing.";
     assert!(flat.contains(lacks), "{text}");
 }
 
 #[test]
-fn a_shard_that_nobody_has_is_named_with_what_to_do() {
+fn unserved_shard_is_reported_with_advice() {
     let lost = Unserved {
         database: "demo".into(),
         shard: "usa".into(),
-        why: "whoever has a copy of it is away: db3. Start one of them".into(),
+        why: "all servers with a copy are down: db3. Start one of them".into(),
     };
     let text = render(&StatusView { unserved: vec![lost], ..view() }, true, PIPE);
     assert!(
-        text.contains("! UNSERVED: demo/usa: whoever has a copy of it is away: db3."),
+        text.contains("! UNSERVED: demo/usa: all servers with a copy are down: db3."),
         "{text}"
     );
 }

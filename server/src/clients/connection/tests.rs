@@ -1,4 +1,4 @@
-//! A conversation over a stream that keeps something back.
+//! Tests of a client connection's flushing, timeouts and slow-client limits.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -8,7 +8,7 @@ use tokio::io::DuplexStream;
 
 use super::*;
 
-/// Keeps what is written until it is flushed, as TLS does with the end of it when the socket is full.
+/// Buffers writes until they are flushed, as TLS does when the socket is full.
 struct Keeps {
     inner: DuplexStream,
     kept: BytesMut,
@@ -39,14 +39,16 @@ impl AsyncWrite for Keeps {
     }
 }
 
-/// A conversation, and what has to be there while it goes on.
+/// A connection, and the values that must outlive it.
 fn conversation() -> (Conversation, impl Sized) {
     let (handle, inbox) = channel();
     let dir = tempfile::tempdir().unwrap();
     let admin = crate::token::Token::of(dir.path()).unwrap();
     let app = App::new(handle, admin, Vec::new(), Default::default(), None).unwrap();
     let peer = Peer::new(([127, 0, 0, 1], 1).into(), None);
-    let Ok(who) = client_let_in(&app, peer, None) else { panic!("whoever is here may look") };
+    let Ok(who) = authenticate_client(&app, peer, None) else {
+        panic!("a local client is admitted")
+    };
     let (tell, layouts) = watch::channel(Told::default());
     let now = Instant::now();
     let conversation = Conversation {
@@ -65,11 +67,11 @@ fn conversation() -> (Conversation, impl Sized) {
 }
 
 #[tokio::test]
-async fn nothing_of_an_answer_stays_behind_until_the_next() {
+async fn response_is_flushed_completely() {
     let (conversation, _kept) = conversation();
     let (_end, ended) = watch::channel(false);
     let (asks, mut questions) = tokio::io::duplex(1024);
-    // Less than an answer has room on the way.
+    // The pipe is smaller than one response.
     let (inner, there) = tokio::io::duplex(1);
     let incoming = Incoming::<_, ToServer>::new(asks, REQUEST_BYTES_MAX);
     let writer = Keeps { inner, kept: BytesMut::new() };
@@ -79,13 +81,15 @@ async fn nothing_of_an_answer_stays_behind_until_the_next() {
     questions.write_all(&question).await.unwrap();
     let mut answers = Incoming::<_, ToClient>::new(there, 1024);
     let answer = tokio::time::timeout(Duration::from_secs(10), answers.next()).await;
-    assert_eq!(answer.expect("all of it comes").unwrap().unwrap(), ToClient::Pong(5));
+    assert_eq!(answer.expect("the whole response arrives").unwrap().unwrap(), ToClient::Pong(5));
 }
 
 #[tokio::test]
-async fn a_client_is_there_while_its_request_comes_and_while_nothing_is_taken_from_it() {
+async fn idle_timeout_allows_partial_requests_and_backpressure() {
     let (mut conversation, _kept) = conversation();
-    let long_ago = Instant::now().checked_sub(SILENCE_MAX).expect("the clock has run for long");
+    let long_ago = Instant::now()
+        .checked_sub(SILENCE_MAX)
+        .expect("the monotonic clock is far enough from zero");
     let mut looked_at = |part, out, taken| {
         conversation.out.resize(out, 0);
         (conversation.heard, conversation.taken) = (long_ago, taken);
@@ -95,14 +99,17 @@ async fn a_client_is_there_while_its_request_comes_and_while_nothing_is_taken_fr
     assert!(matches!(looked_at(0, 0, now), Err(Served::Silent)));
     assert!(looked_at(1000, 0, now).is_ok());
     assert!(looked_at(2000, 0, now).is_ok());
-    assert!(matches!(looked_at(2000, 0, now), Err(Served::Silent)), "no more of it has come");
+    assert!(
+        matches!(looked_at(2000, 0, now), Err(Served::Silent)),
+        "the partial request has stalled"
+    );
     assert!(looked_at(2000, UNREAD_BYTES_MAX + 1, now).is_ok());
     let unread = looked_at(2000, UNREAD_BYTES_MAX + 1, long_ago);
-    assert!(matches!(unread, Err(Served::Unread)), "it takes nothing");
+    assert!(matches!(unread, Err(Served::Unread)), "the client is not reading");
 }
 
 #[tokio::test]
-async fn a_client_that_takes_much_is_let_go_only_when_it_stops_to() {
+async fn slow_client_is_disconnected_only_when_stalled_or_far_behind() {
     let (mut conversation, _kept) = conversation();
     let mut with = |out, taken| {
         conversation.out.resize(out, 0);
@@ -110,9 +117,9 @@ async fn a_client_that_takes_much_is_let_go_only_when_it_stops_to() {
         conversation.is_far_behind()
     };
     let now = Instant::now();
-    let earlier = now.checked_sub(UNREAD_END).expect("the clock has run for long");
+    let earlier = now.checked_sub(UNREAD_END).expect("the monotonic clock is far enough from zero");
     assert!(!with(UNREAD_BYTES_END * 2, now));
     assert!(with(UNREAD_BYTES_END * 2, earlier));
-    assert!(!with(UNREAD_BYTES_END / 2, earlier), "it is owed little");
+    assert!(!with(UNREAD_BYTES_END / 2, earlier), "the backlog is below the limit");
     assert!(with(UNREAD_BYTES_END * UNREAD_TIMES_MAX, now));
 }

@@ -1,4 +1,4 @@
-//! What a request shows of who sends it.
+//! Parses the `Authorization` header of a request.
 
 use axum::http::{HeaderMap, header};
 use base64::Engine as _;
@@ -7,15 +7,15 @@ use zeroize::Zeroizing;
 
 use super::passwords::Password;
 
-/// The content of `Authorization`.
+/// The credentials in an `Authorization` header.
 pub(in crate::http) enum Given<'a> {
-    /// There is none.
+    /// No credentials.
     Nothing,
-    /// A token.
+    /// A bearer token.
     Bearer(&'a str),
-    /// A name and a password (RFC 7617).
+    /// A user name and password (RFC 7617).
     Basic { user: String, password: Password },
-    /// Something else, or several of them.
+    /// A malformed header, an unknown scheme, or several headers.
     Unreadable,
 }
 
@@ -30,8 +30,8 @@ impl<'a> Given<'a> {
         let (scheme, shown) = text.split_once(' ').unwrap_or((text, ""));
         let shown = shown.trim_matches(' ');
         if scheme.eq_ignore_ascii_case("bearer") {
-            // So drivers of libSQL say that they were given none: the crate and its bindings, and PyPI's
-            // libsql-client.
+            // Without a token, the libSQL crate and its bindings send an empty value, and PyPI's
+            // libsql-client sends `None`.
             let none = shown.is_empty() || shown == "None";
             return if none { Self::Nothing } else { Self::Bearer(shown) };
         }
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_and_passwords_are_read_and_nothing_is_guessed() {
+    fn authorization_header_is_parsed_strictly() {
         assert_eq!(given(&[]), "nothing");
         assert_eq!(given(&["Bearer abc"]), "bearer abc");
         assert_eq!(given(&["bearer  abc "]), "bearer abc");
@@ -79,6 +79,6 @@ mod tests {
         for wrong in ["", "Basic", "Basic ???", "Digest x", &basic("ada")] {
             assert_eq!(given(&[wrong]), "unreadable", "{wrong}");
         }
-        assert_eq!(given(&["Bearer a", "Bearer b"]), "unreadable", "which one is meant?");
+        assert_eq!(given(&["Bearer a", "Bearer b"]), "unreadable", "several headers are ambiguous");
     }
 }

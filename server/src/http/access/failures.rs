@@ -1,4 +1,4 @@
-//! Wrong credentials, counted by where they come from: whoever guesses is made to wait.
+//! Rate-limits failed authentication attempts by source address.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, Hash, RandomState};
@@ -8,31 +8,33 @@ use std::time::{Duration, Instant};
 
 use quorate_io::net::{Source, make_room};
 
-/// So many attempts may fail at once.
+/// Burst size: the number of failures allowed before throttling starts.
 const ATTEMPTS_MAX: u32 = 10;
-/// And then one more each time so much has passed.
+/// After the burst, one more attempt is allowed per interval.
 const REFILL: Duration = Duration::from_secs(3);
-/// Whatever names they are for, an address has so many times as many attempts: many people may be behind it.
+/// Multiplier for an address's limit across all user names, because many users may share an
+/// address.
 const NAMES: u32 = 10;
-/// How many parties are watched; beyond, those are forgotten that have been quiet longest.
+/// Maximum number of tracked keys. Beyond it, the key that expires first is evicted.
 const PARTIES_MAX: usize = 4096;
 
-/// Attempts at passwords. Whoever guesses at one name keeps out nobody else behind the same address; whoever
-/// tries one name after the other is slowed down too.
+/// Limits password attempts per address and user name, so that guessing one user's password does
+/// not lock out others behind the same address. A higher limit per address slows down password
+/// spraying.
 #[derive(Default)]
 pub(super) struct Guesses {
     names: RandomState,
-    /// By address and name.
+    /// Keyed by address and hash of the user name.
     at_one: Failures<(Source, u64)>,
-    /// By address.
+    /// Keyed by address.
     at_all: Failures<Source>,
 }
 
 impl Guesses {
-    /// Somebody tries a password for `user`. To be taken back by [`Guesses::pardon`] if it was right.
+    /// Records a password attempt for `user`. Call [`Guesses::pardon`] if the password is correct.
     ///
     /// # Errors
-    /// It has tried too often: the seconds until it may again.
+    /// The number of seconds to wait, if the limit is exceeded.
     pub(super) fn attempt(&self, ip: IpAddr, user: &str, now: Instant) -> Result<(), u64> {
         let one = (Source::from(ip), self.names.hash_one(user));
         self.at_one.count(one, REFILL, now)?;
@@ -40,17 +42,17 @@ impl Guesses {
         all.inspect_err(|_| self.at_one.take_back(one, REFILL))
     }
 
-    /// The last attempt from there was right, or was never looked at.
+    /// Refunds an attempt that succeeded or was never checked.
     pub(super) fn pardon(&self, ip: IpAddr, user: &str) {
         self.at_one.take_back((Source::from(ip), self.names.hash_one(user)), REFILL);
         self.at_all.take_back(Source::from(ip), REFILL / NAMES);
     }
 }
 
-/// When the attempts of each party that failed of late will all be forgotten.
+/// A leaky-bucket rate limiter (GCRA) that stores, per key, the time at which its bucket is empty.
 ///
-/// An attempt moves that by the time after which there is another one; it may not lie further ahead than
-/// [`ATTEMPTS_MAX`] times [`REFILL`].
+/// Each attempt advances that time by one interval. An attempt is rejected if the time would be
+/// more than [`ATTEMPTS_MAX`] times [`REFILL`] ahead.
 pub(super) struct Failures<P> {
     forgotten: Mutex<HashMap<P, Instant>>,
 }
@@ -62,10 +64,10 @@ impl<P> Default for Failures<P> {
 }
 
 impl Failures<Source> {
-    /// Something wrong has come from there.
+    /// Records a failed attempt from `ip`.
     ///
     /// # Errors
-    /// That was too often: the seconds until it may try again.
+    /// The number of seconds to wait, if the limit is exceeded.
     pub(super) fn attempt(&self, ip: IpAddr, now: Instant) -> Result<(), u64> {
         self.count(Source::from(ip), REFILL, now)
     }
@@ -104,14 +106,18 @@ mod tests {
     }
 
     #[test]
-    fn after_ten_failures_there_is_one_attempt_in_three_seconds() {
+    fn burst_of_ten_then_one_attempt_every_three_seconds() {
         let (failures, begin) = (Failures::default(), Instant::now());
         let guesser = ip("10.0.0.1");
         for _ in 0..10 {
             assert_eq!(failures.attempt(guesser, begin), Ok(()));
         }
         assert_eq!(failures.attempt(guesser, begin), Err(4));
-        assert_eq!(failures.attempt(ip("10.0.0.2"), begin), Ok(()), "nobody else waits");
+        assert_eq!(
+            failures.attempt(ip("10.0.0.2"), begin),
+            Ok(()),
+            "other addresses are not throttled"
+        );
         let later = begin + REFILL;
         assert_eq!(failures.attempt(guesser, later), Ok(()));
         assert!(failures.attempt(guesser, later).is_err());
@@ -119,11 +125,14 @@ mod tests {
         for _ in 0..10 {
             assert_eq!(failures.attempt(guesser, much_later), Ok(()));
         }
-        assert!(failures.attempt(guesser, much_later).is_err(), "patience does not add up");
+        assert!(
+            failures.attempt(guesser, much_later).is_err(),
+            "idle time does not increase the burst size"
+        );
     }
 
     #[test]
-    fn what_was_right_does_not_count() {
+    fn successful_attempts_are_not_counted() {
         let (guesses, now) = (Guesses::default(), Instant::now());
         for _ in 0..1000 {
             assert_eq!(guesses.attempt(ip("::1"), "ada", now), Ok(()));
@@ -132,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_guesses_at_one_name_keeps_out_nobody_else_and_gets_no_further_by_many_names() {
+    fn attempts_are_limited_per_user_and_per_address() {
         let (guesses, now, shared) = (Guesses::default(), Instant::now(), ip("10.0.0.1"));
         let count =
             |user: &str| (0..50).take_while(|_| guesses.attempt(shared, user, now).is_ok()).count();
@@ -145,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn the_addresses_of_one_ipv6_network_are_one_party() {
+    fn ipv6_prefix_shares_one_limit() {
         let (failures, now) = (Failures::default(), Instant::now());
         for number in 0..10 {
             assert_eq!(failures.attempt(ip(&format!("2001:db8::{number}")), now), Ok(()));
@@ -155,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn however_many_addresses_there_are_the_room_is_bounded() {
+    fn tracked_addresses_are_bounded() {
         let (failures, now) = (Failures::default(), Instant::now());
         for number in 0..10_000_u32 {
             assert_eq!(failures.attempt(IpAddr::V4(number.into()), now), Ok(()));

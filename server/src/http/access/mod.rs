@@ -1,21 +1,12 @@
-//! Who may ask what: peers, credentials, roles.
+//! Authentication and authorization for the HTTP and client ports.
 //!
-//! ```text
-//! credentials   what a request shows
-//! tokens        users' tokens: made, hashed, found again
-//! passwords     users' passwords: hashed, verified, remembered
-//! failures      who has guessed too often
-//! pages         what a browser does for any page
-//! refusals      what is said to whoever is not let in
-//! still         who may ask when all of a request has come
-//! ```
+//! While the cluster has no users, only local connections are accepted. They can view the status
+//! without credentials if they address the node by IP address or as `localhost`, and can do
+//! everything with the node's admin token. Once users exist, every request must authenticate. The
+//! admin token keeps the admin role.
 //!
-//! Without any user only this machine itself is let in: it may look, if it asks by an address and not by a
-//! name, and with the node's own admin token do everything. With users everybody says who it is. The admin
-//! token goes on being an admin.
-//!
-//! What is decided here is decided by the document that this node has applied: one that is cut off from
-//! its cluster knows the users as they were.
+//! Decisions use the cluster configuration that this node has applied, so a partitioned node may
+//! still accept credentials that have been revoked.
 
 mod credentials;
 mod failures;
@@ -51,16 +42,16 @@ use self::tokens::Tokens;
 use super::{App, refuse};
 use crate::token::{self, Token};
 
-/// What a path asks of who wants it.
+/// The level of access that a route requires.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Need {
-    /// A reader; without users anybody on this machine: status and layout.
+    /// View status and layout. Requires a reader, or a local connection while there are no users.
     Look,
-    /// A reader: what databases hold.
+    /// Read databases. Requires a reader.
     Query,
-    /// A writer.
+    /// Write to databases. Requires a writer.
     Write,
-    /// An admin.
+    /// Requires an admin.
     Admin,
 }
 
@@ -74,18 +65,18 @@ impl Need {
     }
 }
 
-/// Who is at the other end of a connection.
+/// The remote end of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Peer {
     ip: IpAddr,
-    /// It is on this machine: nothing that it sends or is sent comes by a wire.
+    /// The peer is on this host, so its traffic never crosses a network.
     local: bool,
 }
 
 impl Peer {
-    /// `own`: the address of this end. A connection from an address to itself does not leave the
-    /// machine, and the system takes nothing from outside that says to come from there: a node that
-    /// listens on one outer address only can be reached so by those who run it.
+    /// `own` is the local address of the connection. A peer with the same IP address counts as
+    /// local: that traffic never leaves the host, and the kernel drops outside packets with a local
+    /// source address. This lets operators reach a node that listens only on an external address.
     pub(crate) fn new(peer: SocketAddr, own: Option<SocketAddr>) -> Self {
         let ip = peer.ip().to_canonical();
         let own = own.map(|own| own.ip().to_canonical());
@@ -93,10 +84,11 @@ impl Peer {
     }
 }
 
-/// By what somebody is known. It is looked at again whenever that counts: a role may have changed.
+/// How a principal authenticated. It is checked again on every use, because roles and tokens can
+/// change.
 #[derive(Clone, Debug)]
 enum Proof {
-    /// It is on this machine, and there are no users.
+    /// An anonymous local connection, while the cluster has no users.
     Local,
     /// The node's admin token.
     AdminToken,
@@ -108,7 +100,7 @@ enum Proof {
     Password { user: String, hash: PasswordHash },
 }
 
-/// Somebody who is let in.
+/// An authenticated client.
 #[derive(Clone, Debug)]
 pub(crate) struct Who(Proof);
 
@@ -119,24 +111,25 @@ impl Who {
         Self(Proof::AdminToken)
     }
 
-    /// Somebody who has shown a password.
+    /// A user who authenticated with a password.
     pub(super) fn user(name: &str) -> Self {
         Self(Proof::Password { user: name.to_owned(), hash: PasswordHash(String::new()) })
     }
 }
 
 impl Who {
-    /// For messages and logs.
+    /// Name for messages and logs.
     pub(super) fn name(&self) -> &str {
         match &self.0 {
-            Proof::Local => "somebody on this machine",
-            Proof::AdminToken => "the holder of the node's admin token",
-            Proof::PeerAdminToken(_) => "the holder of another node's admin token",
+            Proof::Local => "anonymous local client",
+            Proof::AdminToken => "admin token",
+            Proof::PeerAdminToken(_) => "admin token of another node",
             Proof::Token { user, .. } | Proof::Password { user, .. } => user,
         }
     }
 
-    /// The role that it has by `document`; `None`: none (any more).
+    /// The principal's role in `document`. `None` if it has no role or its credentials are no
+    /// longer valid.
     fn role(&self, document: Option<&Configuration>) -> Option<UserRole> {
         let user = |name: &str| document.and_then(|document| document.users.get(name));
         match &self.0 {
@@ -154,7 +147,7 @@ impl Who {
         }
     }
 
-    /// Whether the other is the same somebody, by whatever it is known this time.
+    /// Whether `other` is the same identity, even if it authenticated differently.
     pub(super) fn is(&self, other: &Self) -> bool {
         use Proof::{AdminToken, Local, Password, Token};
         match (&self.0, &other.0) {
@@ -167,7 +160,7 @@ impl Who {
         }
     }
 
-    /// Whether it may, by `document`.
+    /// Whether the principal has the access `need` according to `document`.
     pub(super) fn may(&self, need: Need, document: Option<&Configuration>) -> bool {
         match &self.0 {
             Proof::Local => need == Need::Look && !has_users(document),
@@ -180,18 +173,18 @@ fn has_users(document: Option<&Configuration>) -> bool {
     document.is_some_and(|document| !document.users.is_empty())
 }
 
-/// What can be said at once of who asks.
+/// The result of the non-blocking part of authentication.
 enum Known {
     Yes(Who),
     No(Denied),
-    /// A password that has to be verified, which takes its time.
+    /// The password needs a full, slow verification.
     Verify {
         user: String,
         password: Password,
     },
 }
 
-/// Decides who may ask what.
+/// A node's authentication state: admin token, credential caches and rate limiters.
 pub(super) struct Access {
     admin: Token,
     tokens: Tokens,
@@ -211,10 +204,11 @@ impl Access {
         })
     }
 
-    /// Makes of a password what the document holds of it; takes its time, and waits for others.
+    /// Hashes a password for storage in the cluster configuration. May wait for other hash
+    /// computations.
     ///
     /// # Errors
-    /// Why not, with the status that says so.
+    /// An error response if the password is invalid or too many are queued.
     pub(super) async fn hash(&self, password: Password) -> Result<PasswordHash, Response> {
         self.passwords.hash(password).await.map_err(|problem| match problem {
             Unverified::Busy => denied(&Denied::Busy),
@@ -222,7 +216,7 @@ impl Access {
         })
     }
 
-    /// As [`Access::known`], of a request with these headers.
+    /// Like [`Access::known`], for an HTTP request. Also applies the browser checks.
     fn asking(
         &self,
         peer: Peer,
@@ -234,7 +228,7 @@ impl Access {
             return Known::No(Denied::Page);
         }
         match self.known(peer, given, document) {
-            // For this machine speaks a page that is open on it, too.
+            // A web page in a local browser also connects locally (DNS rebinding).
             Known::Yes(Who(Proof::Local)) if !pages::is_by_address(headers) => {
                 Known::No(Denied::ByName)
             }
@@ -286,8 +280,9 @@ impl Access {
         }
     }
 
-    /// Counts a wrong token against the address that it came from. Nobody finds one by trying; whoever
-    /// tries all the same is made to wait, and nobody with a password behind the same address.
+    /// Counts an invalid token against its source address. Tokens cannot be guessed, but attempts
+    /// are still throttled. The limiter is separate from the one for passwords, so password users
+    /// behind the same address are unaffected.
     fn counted(&self, peer: Peer, why: Denied) -> Denied {
         match why {
             Denied::Wrong => match self.wrong_tokens.attempt(peer.ip, Instant::now()) {
@@ -305,7 +300,8 @@ impl Access {
         password: Password,
         document: &Configuration,
     ) -> Result<Who, Denied> {
-        // Of many that bring the same at once, as a pool of connections does, the first is verified.
+        // Concurrent requests with the same credentials, as from a connection pool, share one
+        // verification.
         let turn = self.passwords.turn(&user, &password);
         let _turn = turn.lock().await;
         let stored = document.users.get(&user).and_then(|held| held.password.clone());
@@ -313,7 +309,8 @@ impl Access {
         if let Some(hash) = stored.as_ref().filter(remembered).cloned() {
             return Ok(Who(Proof::Password { user, hash }));
         }
-        // Counted before it is known whether it is right, that many at once get no further.
+        // Count the attempt before verifying it, so that concurrent guesses cannot exceed the
+        // limit.
         let now = Instant::now();
         let counted = self.guesses.attempt(peer.ip, &user, now);
         counted.map_err(|seconds| Denied::TooOften { seconds })?;
@@ -331,7 +328,7 @@ impl Access {
     }
 }
 
-/// Whether a request may be carried out, as far as that is known without waiting.
+/// Whether the request is authorized without a slow password verification.
 pub(super) fn at_once(app: &App, peer: Peer, headers: &HeaderMap, need: Need) -> bool {
     let document = app.handle.configuration();
     match app.access.asking(peer, headers, document.as_ref()) {
@@ -340,10 +337,11 @@ pub(super) fn at_once(app: &App, peer: Peer, headers: &HeaderMap, need: Need) ->
     }
 }
 
-/// Who connects to the port for clients, by the token that it shows.
+/// Authenticates a native-protocol client by its token.
 ///
 /// # Errors
-/// Why it is not let in, in words; and whether every other node would say the same.
+/// The reason for the rejection, and whether it is final, meaning that every other node would
+/// reject the client too.
 pub(crate) fn client(app: &App, peer: Peer, token: Option<&str>) -> Result<Who, (String, bool)> {
     let document = app.handle.configuration();
     let foreign =
@@ -363,23 +361,23 @@ pub(crate) fn client(app: &App, peer: Peer, token: Option<&str>) -> Result<Who, 
         }
         Known::Yes(who) => return Ok(who),
         Known::No(Denied::Nameless) => {
-            let said = "this cluster has users: give a token; an admin makes one with \
-                        `quorate user token`";
+            let said = "authentication required: provide a token; an admin can create one with `quorate \
+                 user token add NAME`";
             return Err((said.to_owned(), true));
         }
         Known::No(why) => app.access.counted(peer, why),
-        // Tokens are not verified like passwords.
+        // Unreachable in practice: only passwords need verification.
         Known::Verify { .. } => Denied::Wrong,
     };
-    tracing::debug!(peer = %peer.ip, ?why, "a client is not let in");
-    // One that has just started knows the users of before.
+    tracing::debug!(peer = %peer.ip, ?why, "client authentication failed");
+    // A node that has just started may have an outdated user list.
     let behind = app.handle.layout().coordinator.is_none();
     let here_only =
         behind || matches!(why, Denied::InNoCluster | Denied::TooOften { .. } | Denied::Busy);
     Err((refusals::in_words(&why).1, !here_only))
 }
 
-/// What somebody who was let in may do as a client now; `None`: not even look, any more.
+/// The current rights of an authenticated native-protocol client. `None` if it has lost all access.
 pub(crate) fn rights(app: &App, who: &Who) -> Option<Rights> {
     if let Proof::PeerAdminToken(hash) = who.0 {
         return app.handle.is_local_admin_token(hash).then_some(Rights::Write);
@@ -391,33 +389,33 @@ pub(crate) fn rights(app: &App, who: &Who) -> Option<Rights> {
     all.into_iter().find(|(need, _)| may(*need)).map(|(_, rights)| rights)
 }
 
-/// Whether somebody who was let in to look still may.
+/// Whether `who` may still view the cluster according to `document`.
 pub(super) fn still(who: &Who, document: &Configuration) -> bool {
     who.may(Need::Look, Some(document))
 }
 
-/// Lets only those through who may look.
+/// Middleware that requires [`Need::Look`].
 pub(super) async fn look(state: State<App>, request: Request, next: Next) -> Response {
     guard(state.0, Need::Look, request, next).await
 }
 
-/// Lets only those through who may query.
+/// Middleware that requires [`Need::Query`].
 pub(super) async fn query(state: State<App>, request: Request, next: Next) -> Response {
     guard(state.0, Need::Query, request, next).await
 }
 
-/// Lets only those through who may write.
+/// Middleware that requires [`Need::Write`].
 pub(super) async fn write(state: State<App>, request: Request, next: Next) -> Response {
     guard(state.0, Need::Write, request, next).await
 }
 
-/// Lets only those through who may do everything.
+/// Middleware that requires [`Need::Admin`].
 pub(super) async fn admin(state: State<App>, request: Request, next: Next) -> Response {
     guard(state.0, Need::Admin, request, next).await
 }
 
 async fn guard(app: App, need: Need, mut request: Request, next: Next) -> Response {
-    // Set for every connection; a request without one is nobody's.
+    // The listener sets this on every request. Fail closed if it is missing.
     let Some(peer) = request.extensions().get::<Peer>().copied() else {
         return denied(&Denied::NotLocal);
     };
@@ -431,10 +429,10 @@ async fn guard(app: App, need: Need, mut request: Request, next: Next) -> Respon
     }
 }
 
-/// Who it is that asks, if it may.
+/// Authenticates and authorizes an HTTP request.
 ///
 /// # Errors
-/// What is said to it instead.
+/// The rejection to send to the client.
 pub(super) async fn admit(
     app: &App,
     peer: Peer,
@@ -452,7 +450,7 @@ pub(super) async fn admit(
     };
     match who {
         Err(why) => {
-            tracing::debug!(peer = %peer.ip, ?why, "not let in");
+            tracing::debug!(peer = %peer.ip, ?why, "authentication failed");
             Err(Shut::from(&why))
         }
         Ok(who) if who.may(need, document.as_deref()) => Ok(who),

@@ -1,21 +1,21 @@
-//! What a browser does for any page that is open in it: it sends requests here, with a password that was typed
-//! in it once. No page is served here, so that each of them is somebody else's.
+//! Defences against requests made by web pages.
 //!
-//! What a page is answered, it can read only where it came from itself. So it comes from a name that leads to
-//! its own server first, and here afterwards.
+//! A browser sends requests for any open page and attaches cached Basic credentials (CSRF). Quorate
+//! serves no pages, so every page is cross-origin. A page can read responses only from its own
+//! origin, but can get around that by pointing its host name at this node (DNS rebinding).
 
 use std::net::IpAddr;
 
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, header};
 
-/// Whether a page has made a browser send this. Browsers say so of all that can change something.
+/// Whether a web page made this request. Browsers set `Origin` on all state-changing requests.
 pub(in crate::http) fn has_sent(headers: &HeaderMap) -> bool {
     headers.contains_key(header::ORIGIN)
 }
 
-/// Whether this is asked for by an IP address or as `localhost`, which nobody can make lead here first and there
-/// afterwards; or by nothing, which browsers never do.
+/// Whether the `Host` header rules out DNS rebinding: it is an IP address, `localhost`, or absent
+/// (browsers always send it).
 pub(in crate::http) fn is_by_address(headers: &HeaderMap) -> bool {
     headers.get_all(header::HOST).iter().all(|host| {
         let host = host.to_str().ok().and_then(|host| host.parse::<Authority>().ok());
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_addresses_and_localhost_lead_nowhere_else() {
+    fn only_ip_addresses_and_localhost_are_safe_hosts() {
         let is = |hosts: &[&str]| {
             let host = |host: &&str| (header::HOST, host.parse().unwrap());
             is_by_address(&hosts.iter().map(host).collect())
@@ -42,7 +42,7 @@ mod tests {
         for host in here {
             assert!(is(&[host]), "{host}");
         }
-        assert!(is(&[]), "as HTTP/1.0 has it");
+        assert!(is(&[]), "HTTP/1.0 has no Host header");
         for host in
             ["evil.example", "evil.example:2480", "127.0.0.1.evil.example", "localhost.x", "", ":1"]
         {

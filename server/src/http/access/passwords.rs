@@ -1,5 +1,5 @@
-//! Users' passwords: hashed by Argon2id, verified beside the node's thread, remembered once they were
-//! right.
+//! Password hashing with Argon2id. Hashes are computed on blocking threads, and successful
+//! verifications are cached.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,23 +15,23 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use zeroize::Zeroize;
 
-/// Memory of one hash in KiB, passes and lanes (OWASP's first recommendation for Argon2id).
+/// Argon2id memory (KiB), passes and lanes, following OWASP's first recommendation.
 const MEMORY_KIB: u32 = 19 * 1024;
 const PASSES: u32 = 2;
 const LANES: u32 = 1;
-/// What a hash in the document may cost at most: more is not computed, whoever wrote it there.
+/// Cost limits for stored hashes. A hash with higher parameters is never computed.
 const MEMORY_KIB_MAX: u32 = 64 * 1024;
 const PASSES_MAX: u32 = 10;
 const LANES_MAX: u32 = 4;
-/// How many are computed at once.
+/// Maximum number of concurrent hash computations.
 const AT_ONCE: usize = 2;
-/// How many may wait or be computed.
+/// Maximum number of queued and running computations.
 const WAITING_MAX: usize = 32;
-/// How long a password is, in bytes.
+/// Allowed password length in bytes.
 const BYTES_MIN: usize = 8;
 const BYTES_MAX: usize = 1024;
 
-/// A password on its way. It does not print, and its memory is wiped.
+/// A plaintext password. It is redacted in `Debug` output and zeroized on drop.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct Password(String);
@@ -43,7 +43,7 @@ impl From<String> for Password {
 }
 
 impl Password {
-    /// The text itself.
+    /// The plaintext.
     #[cfg(test)]
     pub(crate) fn expose(&self) -> &str {
         &self.0
@@ -62,39 +62,40 @@ impl Drop for Password {
     }
 }
 
-/// Why a password was not hashed or verified.
+/// The reason a password could not be hashed or verified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Unverified {
-    /// Too many wait.
+    /// The queue is full.
     Busy,
-    /// It cannot be a password, and why.
+    /// The password is invalid or hashing failed; holds the message.
     Unfit(&'static str),
 }
 
-/// Held by whoever verifies a password for all who bring the same.
+/// Held during a verification, so that concurrent requests with the same credentials wait for its
+/// result.
 pub(super) type Turn = tokio::sync::Mutex<()>;
 
-/// Hashes and verifies, a few at a time.
+/// Hashes and verifies passwords with bounded concurrency.
 pub(super) struct Passwords {
-    /// Of this process only: what is remembered is worth nothing elsewhere.
+    /// Random per-process key, which makes cache entries useless outside this process.
     key: [u8; 32],
     remembered: Mutex<BTreeMap<String, Remembered>>,
-    /// What is being verified, by user and password: the others who bring the same wait for it.
+    /// Locks of the verifications in flight, by keyed hash of user and password.
     turns: Mutex<BTreeMap<[u8; 32], Weak<Turn>>>,
     waiting: Arc<Semaphore>,
     at_once: Arc<Semaphore>,
 }
 
-/// A password that was right.
+/// A cached successful verification.
 struct Remembered {
-    /// For the hash that the document had: another one, and it is forgotten.
+    /// The stored hash that the password matched. The entry is invalid once that changes.
     stored: PasswordHash,
     keyed: blake3::Hash,
 }
 
 impl Passwords {
     /// # Errors
-    /// The operating system gives no randomness.
+    /// The OS random number generator failed.
     pub(super) fn new() -> io::Result<Self> {
         let mut key = [0; 32];
         getrandom::fill(&mut key).map_err(io::Error::other)?;
@@ -107,7 +108,7 @@ impl Passwords {
         })
     }
 
-    /// Whether it was right before, for the same hash. Takes no time to speak of.
+    /// Whether this password has already been verified against `stored`. Fast.
     pub(super) fn remembers(&self, user: &str, given: &Password, stored: &PasswordHash) -> bool {
         let remembered = self.remembered.lock().unwrap_or_else(PoisonError::into_inner);
         // A `blake3::Hash` is compared in constant time.
@@ -117,7 +118,7 @@ impl Passwords {
         })
     }
 
-    /// To be held while it is verified, by all who bring the same.
+    /// Returns the lock shared by all verifications of this user and password.
     pub(super) fn turn(&self, user: &str, given: &Password) -> Arc<Turn> {
         let mut hasher = blake3::Hasher::new_keyed(&self.key);
         hasher.update(&(user.len() as u64).to_le_bytes());
@@ -132,11 +133,12 @@ impl Passwords {
         turn
     }
 
-    /// Verifies it, and remembers it if it is right; the hash that it is right for. A user that is not
-    /// there, or has no password, takes as long as one that has.
+    /// Verifies a password and caches a success. Returns the matching hash, or `None` if the
+    /// password is wrong. An unknown user or a user without a password takes equally long, so
+    /// timing does not reveal user names.
     ///
     /// # Errors
-    /// [`Unverified::Busy`].
+    /// [`Unverified::Busy`] if the queue is full.
     pub(super) async fn verify(
         &self,
         user: &str,
@@ -151,35 +153,35 @@ impl Passwords {
         };
         let Some(stored) = self.aside(work).await? else { return Ok(None) };
         let mut remembered = self.remembered.lock().unwrap_or_else(PoisonError::into_inner);
-        // No more of them than users.
+        // Bound the cache by evicting dropped users.
         remembered.retain(|name, _| document.users.contains_key(name));
         remembered.insert(user.to_owned(), Remembered { stored: stored.clone(), keyed });
         Ok(Some(stored))
     }
 
-    /// What the document is to hold of it.
+    /// Hashes a password for storage in the cluster configuration.
     ///
     /// # Errors
-    /// [`Unverified`].
+    /// See [`Unverified`].
     pub(super) async fn hash(&self, password: Password) -> Result<PasswordHash, Unverified> {
         if !(BYTES_MIN..=BYTES_MAX).contains(&password.0.len()) {
-            return Err(Unverified::Unfit("a password has 8 to 1024 bytes"));
+            return Err(Unverified::Unfit("a password must be 8 to 1024 bytes long"));
         }
         let mut salt = [0; 16];
         getrandom::fill(&mut salt)
-            .map_err(|_| Unverified::Unfit("the operating system gives no randomness"))?;
+            .map_err(|_| Unverified::Unfit("the OS random number generator failed"))?;
         let hashed = self.aside(move || hashed(&password, &salt)).await?;
         hashed.ok_or(Unverified::Unfit("the password could not be hashed"))
     }
 
-    /// Runs what takes long, and a lot of memory, on a thread of its own when it is its turn.
+    /// Runs an expensive hash computation on a blocking thread once a slot is free.
     async fn aside<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Unverified> {
         let waiting = self.waiting.clone().try_acquire_owned().map_err(|_| Unverified::Busy)?;
         let place = self.at_once.clone().acquire_owned().await.map_err(|_| Unverified::Busy)?;
-        // Whoever asks may go away meanwhile: the places are given back when the work is done.
+        // Move the permits into the task, so that they stay held even if the caller is cancelled.
         let work = move || {
             let _held = (waiting, place);
             work()
@@ -205,14 +207,14 @@ fn is_right(given: &Password, stored: Option<&PasswordHash>) -> bool {
     match parsed.filter(is_affordable) {
         Some(phc) => argon2().verify_password(given.0.as_bytes(), &phc).is_ok(),
         None => {
-            // As much work as with one.
+            // Do the same amount of work as for a real hash.
             hashed(given, &[0; 16]);
             false
         }
     }
 }
 
-/// Whether the parameters are within what one verification may cost.
+/// Whether the hash parameters are within the cost limits.
 fn is_affordable(phc: &Phc<'_>) -> bool {
     Params::try_from(phc).is_ok_and(|params| {
         params.m_cost() <= MEMORY_KIB_MAX
@@ -241,7 +243,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_password_is_verified_once_and_then_remembered_until_it_changes() {
+    async fn verified_password_is_cached_until_changed() {
         let passwords = Passwords::new().unwrap();
         let stored = passwords.hash(password("correct horse")).await.unwrap();
         let document = with_ada(&stored);
@@ -256,12 +258,15 @@ mod tests {
         assert!(!passwords.remembers("ada", &password("wrong horse"), &stored));
         assert!(!passwords.remembers("bob", &right, &stored));
         let other = passwords.hash(password("correct horse")).await.unwrap();
-        assert_ne!(other, stored, "each hash has a salt of its own");
-        assert!(!passwords.remembers("ada", &right, &other), "set anew, it is verified anew");
+        assert_ne!(other, stored, "each hash has its own salt");
+        assert!(
+            !passwords.remembers("ada", &right, &other),
+            "a new hash invalidates the cache entry"
+        );
     }
 
     #[tokio::test]
-    async fn who_has_no_password_has_no_right_one() {
+    async fn missing_password_never_matches_and_length_is_checked() {
         let passwords = Passwords::new().unwrap();
         let nothing = passwords.verify("ada", password(""), None, &founded()).await;
         assert_eq!(nothing, Ok(None));
@@ -271,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_that_would_cost_too_much_is_not_computed() {
+    fn overly_expensive_hash_is_not_computed() {
         let right = hashed(&password("correct horse"), &[1; 16]).unwrap();
         assert!(is_right(&password("correct horse"), Some(&right)));
         for (from, to) in [("m=19456", "m=4194304"), ("t=2", "t=1000000"), ("p=1", "p=200")] {
@@ -282,7 +287,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_so_many_wait_and_a_password_never_prints() {
+    async fn queue_is_bounded_and_password_is_redacted() {
         let passwords = Arc::new(Passwords::new().unwrap());
         assert_eq!(format!("{:?}", password("secret")), "***");
         let all = passwords.waiting.clone().acquire_many_owned(32).await.unwrap();

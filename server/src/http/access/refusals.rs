@@ -1,4 +1,4 @@
-//! What is said to whoever is not let in, or may not.
+//! Authentication and authorization errors, and their HTTP responses.
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -7,41 +7,41 @@ use quorate_core::configuration::Configuration;
 use super::super::refuse;
 use super::{Need, Proof, Who};
 
-/// Why somebody is not let in.
+/// The reason authentication failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Denied {
-    /// There are no users, and it is not on this machine.
+    /// The client is remote and the cluster has no users.
     NotLocal,
-    /// This node does not know any users yet.
+    /// The node has not joined a cluster, so it knows no users.
     InNoCluster,
-    /// It shows nothing, and would have to.
+    /// Credentials are required but missing.
     Nameless,
-    /// What it shows is not in the form of anything that is known here.
+    /// The `Authorization` header is malformed.
     Unreadable,
-    /// It is on this machine, shows nothing, and asks by a name: perhaps a page in a browser.
+    /// An anonymous local request used a host name, which may be DNS rebinding.
     ByName,
-    /// It shows a password, and a page in a browser has sent it.
+    /// A web page sent a password, which may be CSRF.
     Page,
-    /// No user has this token, or this password.
+    /// The token or password matches no user.
     Wrong,
-    /// The token was good once.
+    /// The token has expired.
     Expired { user: String, token: String },
-    /// It has guessed too often: so many seconds.
+    /// Too many failed attempts; retry after `seconds`.
     TooOften { seconds: u64 },
-    /// Too many passwords wait to be verified.
+    /// The password verification queue is full.
     Busy,
 }
 
-/// What is said to somebody who stays outside, before it is put into the form of the path that was asked.
+/// A rejected request, not yet rendered in the error format of its route.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(in crate::http) struct Shut {
-    /// As which status.
+    /// HTTP status code.
     pub(in crate::http) status: StatusCode,
-    /// Why, and what to do.
+    /// Message for the client.
     pub(in crate::http) said: String,
-    /// Nothing is looked at for so many seconds.
+    /// Value of the `Retry-After` header, in seconds.
     pub(in crate::http) retry_after: Option<u64>,
-    /// Ways to say who one is would help.
+    /// Whether to send `WWW-Authenticate` headers.
     challenge: bool,
 }
 
@@ -80,21 +80,21 @@ impl From<&Denied> for Shut {
     }
 }
 
-/// The answer to somebody who is known and may not.
+/// The rejection for an authenticated principal that lacks the access `need`.
 pub(super) fn may_not(who: &Who, need: Need, document: Option<&Configuration>) -> Shut {
     let shut = |status, said| Shut { status, said, retry_after: None, challenge: false };
     match (&who.0, who.role(document)) {
         (Proof::Local, _) => shut(
             StatusCode::UNAUTHORIZED,
-            "this needs the token in admin.token of the node's data directory, sent as \
-             `Authorization: Bearer TOKEN`"
+            "authentication required: send the token from admin.token in the node's data \
+             directory as `Authorization: Bearer TOKEN`"
                 .to_owned(),
         ),
         (_, Some(role)) => {
             let (user, needed) = (who.name(), need.role());
             let problem = format!(
-                "this needs the role {needed}; '{user}' is a {role}. An admin changes that with \
-                 `quorate user role {user} {needed}`"
+                "permission denied: this request requires the {needed} role, but '{user}' has the \
+                 {role} role. An admin can change it with `quorate user role {user} {needed}`"
             );
             shut(StatusCode::FORBIDDEN, problem)
         }
@@ -110,56 +110,58 @@ pub(super) fn in_words(why: &Denied) -> (StatusCode, String) {
     let (code, said) = match why {
         Denied::NotLocal => (
             StatusCode::FORBIDDEN,
-            "no users are configured, so that only the machine of the node itself may connect: add \
-             one there with `quorate user add NAME --role admin`",
+            "remote connections are rejected because no users are configured: on the node's host, \
+             run `quorate user add NAME --role admin`",
         ),
         Denied::InNoCluster => (
             StatusCode::SERVICE_UNAVAILABLE,
-            "this node is in no cluster yet and knows no users: ask another, or wait",
+            "cannot authenticate: this node has not joined a cluster yet; retry later or use \
+             another node",
         ),
         Denied::Nameless => (
             StatusCode::UNAUTHORIZED,
-            "this cluster has users: send a token as `Authorization: Bearer TOKEN`, or a name and \
-             password as `Authorization: Basic`; an admin makes a token with \
-             `quorate user token add NAME`",
+            "authentication required: send `Authorization: Bearer TOKEN`, or a user name and \
+             password as `Authorization: Basic`; an admin can create a token with `quorate user \
+             token add NAME`",
         ),
         Denied::Unreadable => (
             StatusCode::UNAUTHORIZED,
-            "the Authorization header cannot be read: send `Bearer TOKEN`, or `Basic` and the base64 \
-             of NAME:PASSWORD",
+            "malformed Authorization header: expected `Bearer TOKEN`, or `Basic` followed by the \
+             base64 of NAME:PASSWORD",
         ),
         Denied::ByName => (
             StatusCode::UNAUTHORIZED,
-            "without a token this is asked for by IP address or as localhost only: by another name a page \
-             in a browser could read it. Or send the token in admin.token of the node's data directory as \
-             `Authorization: Bearer TOKEN`",
+            "requests without a token must address the node by IP address or as localhost, to \
+             prevent DNS rebinding from a browser. To use a host name, send the token from \
+             admin.token in the node's data directory as `Authorization: Bearer TOKEN`",
         ),
         Denied::Page => (
             StatusCode::FORBIDDEN,
-            "a page in a browser has sent this, and none may use a password that was typed there: it has \
-             to send a token, as `Authorization: Bearer TOKEN`",
+            "password authentication is not allowed for requests from a browser page (Origin \
+             header); send `Authorization: Bearer TOKEN`",
         ),
         Denied::Wrong => (
             StatusCode::UNAUTHORIZED,
-            "the token, or the name and password, are not those of a user of this cluster",
+            "authentication failed: the token, or the user name and password, are not those of a \
+             user of this cluster",
         ),
         Denied::Expired { user, token } => {
             let said = format!(
-                "the token '{token}' of '{user}' has expired: an admin makes another with \
+                "token '{token}' of user '{user}' has expired; an admin can create a new one with \
                  `quorate user token add {user}`"
             );
             return (StatusCode::UNAUTHORIZED, said);
         }
         Denied::TooOften { seconds } => {
             let said = format!(
-                "too many attempts with wrong credentials came from this address: try again in \
+                "too many failed authentication attempts from this address; try again in \
                  {seconds} s"
             );
             return (StatusCode::TOO_MANY_REQUESTS, said);
         }
         Denied::Busy => (
             StatusCode::SERVICE_UNAVAILABLE,
-            "too many passwords are being verified: try again, or use a token, which takes no time",
+            "too many password verifications are in progress; try again or use a token",
         ),
     };
     (code, said.to_owned())

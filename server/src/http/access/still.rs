@@ -1,6 +1,6 @@
-//! Whether somebody may still ask for what he was let in for, when all of it has come.
+//! Repeats the authorization check when a request body has been fully received.
 //!
-//! A request may be on its way for hours, and whoever sends it may be dismissed meanwhile.
+//! An upload can take hours, and the sender's access may be revoked in the meantime.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -9,14 +9,14 @@ use axum::BoxError;
 use axum::body::{Body, Bytes, HttpBody};
 use hyper::body::{Frame, SizeHint};
 
-/// A body that ends well only if its sender still may ask then.
+/// A request body that fails at its end if the sender is no longer authorized.
 pub(super) struct Judged<F> {
     body: Body,
     may: F,
 }
 
 impl<F: Fn() -> bool + Send + Unpin + 'static> Judged<F> {
-    /// What is all there already needs no second look.
+    /// Wraps `body`, unless it is already complete.
     pub(super) fn wrap(body: Body, may: F) -> Body {
         if body.is_end_stream() { body } else { Body::new(Self { body, may }) }
     }
@@ -32,7 +32,8 @@ impl<F: Fn() -> bool + Unpin> HttpBody for Judged<F> {
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         if frame.is_none() && !(self.may)() {
-            let error = "whoever sends this may not ask for it any more";
+            let error =
+                "permission denied: access was revoked while the request was being received";
             return Poll::Ready(Some(Err(error.into())));
         }
         Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
@@ -53,7 +54,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_somebody_sends_who_is_dismissed_meanwhile_comes_to_nothing() {
+    async fn body_fails_if_access_is_revoked_during_upload() {
         for stays in [true, false] {
             let may = Arc::new(AtomicBool::new(true));
             let asks = Arc::clone(&may);

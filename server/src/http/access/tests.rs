@@ -1,4 +1,4 @@
-//! Who is let in, without a node.
+//! Tests of authentication and authorization, without a running node.
 
 use std::time::UNIX_EPOCH;
 
@@ -43,7 +43,7 @@ fn add(role: UserRole) -> UserChange {
     UserChange::Add { role, password: None }
 }
 
-/// An admin, a writer and a reader of these names, each with a token; the tokens in that order.
+/// A configuration with users named `admin`, `writer` and `reader`, and their tokens in that order.
 fn three() -> (Configuration, [String; 3]) {
     let mut document = founded();
     let roles = [UserRole::Admin, UserRole::Writer, UserRole::Reader];
@@ -76,7 +76,7 @@ impl World {
         self.asking(from, shown, &[])
     }
 
-    /// As `known`, with more headers.
+    /// Like `known`, with extra headers.
     fn asking(&self, from: &str, shown: &str, more: &[(header::HeaderName, &str)]) -> Known {
         let mut headers = HeaderMap::new();
         if !shown.is_empty() {
@@ -86,12 +86,12 @@ impl World {
         self.access.asking(peer(from), &headers, self.document.as_ref())
     }
 
-    /// The most that somebody may, or why nothing.
+    /// The highest access granted, or the name of the error.
     fn may(&self, from: &str, shown: &str) -> String {
         self.may_with(from, shown, &[])
     }
 
-    /// As `may`, with more headers.
+    /// Like `may`, with extra headers.
     fn may_with(&self, from: &str, shown: &str, more: &[(header::HeaderName, &str)]) -> String {
         let needs = [Need::Admin, Need::Write, Need::Query, Need::Look];
         match self.asking(from, shown, more) {
@@ -121,11 +121,11 @@ const HERE: [&str; 5] = ["127.0.0.1", "127.9.9.9", "::1", "::ffff:127.0.0.1", "1
 const ELSEWHERE: [&str; 4] = ["10.0.0.2", "0.0.0.0", "::ffff:10.0.0.2", "fe80::1"];
 
 #[test]
-fn without_users_only_this_machine_is_let_in_whatever_is_shown() {
+fn without_users_only_local_clients_are_admitted() {
     let world = World::new(Some(founded()));
     for from in HERE {
-        assert_eq!(world.may(from, ""), "Look", "{from}");
-        assert_eq!(world.may(from, &bearer("wrong")), "Look", "{from}");
+        assert_eq!(world.may(from, ""), "View", "{from}");
+        assert_eq!(world.may(from, &bearer("wrong")), "View", "{from}");
         assert_eq!(world.may(from, &bearer(&world.admin)), "Admin", "{from}");
     }
     for from in ELSEWHERE {
@@ -136,55 +136,59 @@ fn without_users_only_this_machine_is_let_in_whatever_is_shown() {
 }
 
 #[test]
-fn without_users_this_machine_is_let_in_by_address_and_by_another_name_only_with_the_token() {
+fn without_users_host_name_requires_admin_token() {
     let world = World::new(Some(founded()));
     let name = [(header::HOST, "evil.example:2480")];
     for shown in ["", &bearer("wrong")] {
-        assert_eq!(world.may_with("127.0.0.1", shown, &name), "ByName");
+        assert_eq!(world.may_with("127.0.0.1", shown, &name), "UntrustedHost");
         let address = [(header::HOST, "127.0.0.1:2480")];
-        assert_eq!(world.may_with("127.0.0.1", shown, &address), "Look");
+        assert_eq!(world.may_with("127.0.0.1", shown, &address), "View");
     }
     assert_eq!(world.may_with("127.0.0.1", &bearer(&world.admin), &name), "Admin");
 }
 
 #[test]
-fn before_there_is_a_cluster_nobody_from_elsewhere_is_let_in() {
+fn remote_clients_are_rejected_before_joining_a_cluster() {
     let world = World::new(None);
-    assert_eq!(world.may("127.0.0.1", ""), "Look");
+    assert_eq!(world.may("127.0.0.1", ""), "View");
     assert_eq!(world.may("127.0.0.1", &bearer(&world.admin)), "Admin");
-    assert_eq!(world.may("10.0.0.2", &bearer(&world.admin)), "InNoCluster");
+    assert_eq!(world.may("10.0.0.2", &bearer(&world.admin)), "NotInCluster");
 }
 
 #[test]
-fn with_users_everybody_says_who_it_is_and_may_what_the_role_says() {
+fn with_users_credentials_are_required_and_roles_apply() {
     let (document, [admin, writer, reader]) = three();
     let world = World::new(Some(document));
     for from in HERE.into_iter().chain(ELSEWHERE) {
-        assert_eq!(world.may(from, ""), "Nameless", "{from}");
-        assert_eq!(world.may(from, "Negotiate x"), "Unreadable", "{from}");
+        assert_eq!(world.may(from, ""), "MissingCredentials", "{from}");
+        assert_eq!(world.may(from, "Negotiate x"), "MalformedHeader", "{from}");
         assert_eq!(world.may(from, &bearer(&admin)), "Admin", "{from}");
         assert_eq!(world.may(from, &bearer(&writer)), "Write", "{from}");
         assert_eq!(world.may(from, &bearer(&reader)), "Query", "{from}");
         assert_eq!(world.may(from, &bearer(&world.admin)), "Admin", "{from}");
         let wrong = bearer(&admin[..admin.len() - 1]);
-        assert_eq!(world.may(from, &wrong), "Wrong", "{from}");
+        assert_eq!(world.may(from, &wrong), "InvalidCredentials", "{from}");
         assert_eq!(world.may(from, &basic("admin", "guess")), "verify admin");
     }
 }
 
 #[test]
-fn a_page_in_a_browser_is_known_by_a_token_and_never_by_a_password() {
+fn browser_page_may_use_token_but_not_password() {
     let (document, [admin, ..]) = three();
     let world = World::new(Some(document));
     for origin in ["http://elsewhere.example", "null", "http://127.0.0.1:2480"] {
         let page = [(header::ORIGIN, origin)];
-        assert_eq!(world.may_with("127.0.0.1", &basic("admin", "x"), &page), "Page", "{origin}");
+        assert_eq!(
+            world.may_with("127.0.0.1", &basic("admin", "x"), &page),
+            "BrowserPassword",
+            "{origin}"
+        );
         assert_eq!(world.may_with("127.0.0.1", &bearer(&admin), &page), "Admin", "{origin}");
     }
 }
 
 #[test]
-fn a_token_is_worth_what_the_document_says_at_that_moment() {
+fn token_rights_follow_current_configuration() {
     let (document, [_, writer, _]) = three();
     let mut world = World::new(Some(document.clone()));
     let Known::Yes(who) = world.known("10.0.0.2", &bearer(&writer)) else { panic!() };
@@ -195,15 +199,15 @@ fn a_token_is_worth_what_the_document_says_at_that_moment() {
     assert!(still(&who, &demoted) && !who.may(Need::Write, Some(&demoted)));
     let gone = with(&document, "writer", UserChange::DropToken { name: "t".to_owned() });
     world.document = Some(Arc::new(gone.clone()));
-    assert_eq!(world.may("10.0.0.2", &bearer(&writer)), "Wrong");
-    assert!(!still(&who, &gone), "who listens is sent away");
+    assert_eq!(world.may("10.0.0.2", &bearer(&writer)), "InvalidCredentials");
+    assert!(!still(&who, &gone), "an existing subscriber loses access");
     let (_, other) = generate().unwrap();
     let again = with(&gone, "writer", token_of(other, None));
-    assert!(!still(&who, &again), "another token of that name is another token");
+    assert!(!still(&who, &again), "a new token with the same name does not restore access");
 }
 
 #[test]
-fn whoever_listened_without_a_name_is_sent_away_by_the_first_user() {
+fn first_user_revokes_anonymous_access() {
     let world = World::new(Some(founded()));
     let Known::Yes(who) = world.known("127.0.0.1", "") else { panic!() };
     assert!(still(&who, &founded()));
@@ -211,7 +215,7 @@ fn whoever_listened_without_a_name_is_sent_away_by_the_first_user() {
 }
 
 #[test]
-fn an_expired_token_is_told_from_a_wrong_one() {
+fn expired_token_is_distinguished_from_invalid_one() {
     let (document, _) = three();
     let (token, hash) = generate().unwrap();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
@@ -224,16 +228,16 @@ fn an_expired_token_is_told_from_a_wrong_one() {
 }
 
 #[test]
-fn whoever_guesses_tokens_waits_and_whoever_has_one_does_not() {
+fn invalid_tokens_are_throttled_but_valid_ones_are_not() {
     let (document, [_, writer, _]) = three();
     let world = World::new(Some(document));
     for number in 0..10 {
-        assert_eq!(world.may("10.0.0.2", &bearer(&format!("guess{number}"))), "Wrong");
+        assert_eq!(world.may("10.0.0.2", &bearer(&format!("guess{number}"))), "InvalidCredentials");
     }
     let said = world.may("10.0.0.2", &bearer("guess"));
-    assert!(said.starts_with("TooOften"), "{said}");
+    assert!(said.starts_with("RateLimited"), "{said}");
     assert_eq!(world.may("10.0.0.2", &bearer(&writer)), "Write", "from the same address");
-    assert_eq!(world.may("10.0.0.3", &bearer("guess")), "Wrong");
+    assert_eq!(world.may("10.0.0.3", &bearer("guess")), "InvalidCredentials");
 }
 
 #[tokio::test]
@@ -258,25 +262,29 @@ async fn passwords_are_verified_counted_and_remembered() {
     }
     let often = verify("10.0.0.3", "ada", "correct horse, too late").await.unwrap_err();
     assert!(matches!(often, Denied::TooOften { .. }), "{often:?}");
-    assert_eq!(world.may("10.0.0.3", &basic("ada", "correct horse")), "Admin", "but remembered");
+    assert_eq!(
+        world.may("10.0.0.3", &basic("ada", "correct horse")),
+        "Admin",
+        "a cached password still works"
+    );
     assert!(verify("10.0.0.3", "bob", "correct horse").await.is_ok(), "behind the same address");
-    // As a pool of connections does it at a node that has just started.
+    // As a connection pool does after a node restart.
     let pool = (0..40).map(|_| verify("10.0.0.4", "bob", "correct horse"));
     assert!(futures_util::future::join_all(pool).await.iter().all(Result::is_ok));
 }
 
 #[test]
-fn every_refusal_says_what_to_do_and_has_its_status() {
+fn each_error_has_status_and_advice() {
     let user = || ("ada".to_owned(), "ci".to_owned());
     let (name, token) = user();
     let cases = [
         (Denied::NotLocal, 403, "quorate user add"),
-        (Denied::InNoCluster, 503, "ask another"),
+        (Denied::InNoCluster, 503, "use another node"),
         (Denied::Nameless, 401, "Authorization: Bearer"),
         (Denied::Unreadable, 401, "base64"),
         (Denied::ByName, 401, "localhost"),
         (Denied::Page, 403, "Bearer TOKEN"),
-        (Denied::Wrong, 401, "not those of a user"),
+        (Denied::Wrong, 401, "authentication failed"),
         (Denied::Expired { user: name, token }, 401, "quorate user token add ada"),
         (Denied::TooOften { seconds: 4 }, 429, "in 4 s"),
         (Denied::Busy, 503, "use a token"),

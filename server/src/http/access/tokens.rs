@@ -1,4 +1,4 @@
-//! Users' tokens: 256 random bits, of which the document holds a BLAKE3 hash.
+//! User tokens. A token is 256 random bits; the cluster configuration stores only its BLAKE3 hash.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,31 +12,32 @@ use zeroize::Zeroizing;
 
 use crate::token::hash;
 
-/// How a token begins, so that whoever finds one in a file knows what it is.
+/// Makes leaked tokens recognizable.
 const PREFIX: &str = "quorate_";
-/// Longer ones are not even hashed.
+/// Longer tokens are rejected without hashing.
 const BYTES_MAX: usize = 128;
 
-/// Whose a token is: the user, and what the token is called.
+/// User name and token name.
 type Owner = (String, String);
 
-/// The users' tokens by their hashes, as of one document.
+/// Index of tokens by hash, rebuilt when the cluster configuration changes.
 #[derive(Default)]
 pub(super) struct Tokens {
     index: Mutex<Option<Index>>,
 }
 
 struct Index {
-    /// Held, so that no other document comes to lie where it lies.
+    /// The indexed configuration. Holding it keeps its address from being reused, so `Arc::ptr_eq`
+    /// is a valid staleness check.
     of: Arc<Configuration>,
     by_hash: BTreeMap<TokenHash, Owner>,
 }
 
 impl Tokens {
-    /// Whose token it is; whether it has expired is not looked at.
+    /// Returns the user name, token name and hash of `token`. Does not check expiry.
     ///
-    /// The hash is looked up, which takes longer the more of it is right. That tells nothing: whoever
-    /// tries tokens cannot choose their hashes, and of a hash that is known no token can be made.
+    /// The lookup is not constant-time. That is safe because an attacker cannot choose a token's
+    /// hash or derive a token from a known hash.
     pub(super) fn find(
         &self,
         token: &str,
@@ -66,10 +67,10 @@ impl Index {
     }
 }
 
-/// A new token, and what the document is to hold of it.
+/// Generates a token and the hash to store.
 ///
 /// # Errors
-/// The operating system gives no randomness.
+/// The OS random number generator failed.
 pub(in crate::http) fn generate() -> io::Result<(Zeroizing<String>, TokenHash)> {
     let mut random = Zeroizing::new([0_u8; 32]);
     getrandom::fill(random.as_mut_slice()).map_err(io::Error::other)?;
@@ -78,7 +79,7 @@ pub(in crate::http) fn generate() -> io::Result<(Zeroizing<String>, TokenHash)> 
     Ok((token, hash))
 }
 
-/// Whether the token is worth nothing any more.
+/// Whether the token has expired.
 pub(in crate::http) fn is_over(token: &AccessToken, now: SystemTime) -> bool {
     let now = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     token.expires.is_some_and(|expires| now >= expires)
@@ -91,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_tokens_are_alike_and_each_has_256_random_bits() {
+    fn tokens_are_unique_and_have_256_bits() {
         let (one, hash_of_one) = generate().unwrap();
         let (two, hash_of_two) = generate().unwrap();
         assert_ne!(*one, *two);
@@ -103,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_over_from_the_second_on_in_which_it_expires() {
+    fn token_expires_at_its_expiry_second() {
         let token = |expires| AccessToken { hash: TokenHash([0; 32]), made: 0, expires };
         let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
         assert!(!is_over(&token(None), at(u32::MAX.into())));

@@ -1,4 +1,5 @@
-//! What a stream asks the database, and what it remembers of the answers.
+//! Sends a stream's statements to the backend and tracks the newest position that the stream has
+//! seen.
 
 use quorate_core::engine::{
     Column, ConnectionState, Rows, SqlError, Statement, Transaction, Value,
@@ -14,7 +15,7 @@ use super::snapshot;
 use super::stream::{Run, TIMEOUT, is_unknown};
 
 impl Run<'_> {
-    /// Has statements run together, in a transaction of their own; the result of each.
+    /// Runs `statements` as one transaction and returns the result of each.
     pub(super) async fn done(
         &mut self,
         statements: Vec<Statement>,
@@ -41,8 +42,9 @@ impl Run<'_> {
         Ok(rows)
     }
 
-    /// As the database is configured: then it is seen what this node has answered to anybody. A copy that
-    /// lags for long is shown as it is, but not to a stream that has seen more.
+    /// Reads with the database's configured consistency, which normally includes everything this
+    /// node has returned to any client. If a lagging copy returns data older than this stream has
+    /// seen, the read is repeated at the stream's position.
     pub(super) async fn read(&mut self, statements: Vec<Statement>) -> Result<Vec<Rows>, Undone> {
         if let Inside::ReadOnly(Some(_)) = self.stream.inside {
             return self.ask(statements, SqlKind::Read(Consistency::Local)).await;
@@ -56,7 +58,7 @@ impl Run<'_> {
                 }
                 self.ask(again, SqlKind::Read(Consistency::Since(seen))).await
             }
-            // The copy here may lack a table that this stream has seen.
+            // The local copy may lag and lack a table that this stream has seen.
             (Err(error), Some(again), Some(seen)) if is_unknown(error) => {
                 self.ask(again, SqlKind::Read(Consistency::Since(seen))).await
             }
@@ -64,8 +66,7 @@ impl Run<'_> {
         }
     }
 
-    /// Whether foreign keys are to be enforced or not for what this stream does, and how the database
-    /// has it, if these differ.
+    /// Returns the stream's and the database's `foreign_keys` settings if they differ.
     pub(super) async fn foreign_keys_to_turn(&mut self) -> Result<Option<(bool, bool)>, Undone> {
         let Some(wanted) = self.stream.foreign_keys else { return Ok(None) };
         let rows = self.ask(vec![Statement::new("PRAGMA foreign_keys")], SqlKind::Write).await?;
@@ -81,14 +82,14 @@ impl Run<'_> {
             return Ok(Rows { columns, rows, ..Rows::default() });
         }
         if let Inside::Open(_) = self.stream.inside {
-            // Another transaction would wait until this one is over.
+            // A separate transaction would block until this one ends.
             return self.step(Statement::new("PRAGMA foreign_keys")).await;
         }
         let pragma = vec![Statement::new("PRAGMA foreign_keys")];
         if let Inside::ReadOnly(_) = self.stream.inside {
             return self.read(pragma).await.map_err(|error| self.told(&error)).map(first);
         }
-        // Only who writes enforces them, and knows.
+        // Only the write connection enforces foreign keys, so only it reports the real setting.
         let written = match self.may_write() {
             true => self.ask(pragma.clone(), SqlKind::Write).await,
             false => Err(Undone::Denied(String::new())),
@@ -102,7 +103,7 @@ impl Run<'_> {
         asked.map_err(|error| self.told(&error)).map(first)
     }
 
-    /// Asks the database.
+    /// Runs `statements` and returns their rows.
     pub(super) async fn ask(
         &mut self,
         statements: Vec<Statement>,
@@ -111,17 +112,20 @@ impl Run<'_> {
         rows_of(self.reply(statements, kind).await)
     }
 
-    /// Asks the database, and remembers what its answer has seen.
+    /// Runs `statements` and records the log position of the reply.
     pub(super) async fn reply(
         &mut self,
         mut statements: Vec<Statement>,
         kind: SqlKind,
     ) -> Result<Reply, Undone> {
-        // A request may take hours and a transaction several requests: whoever sent them may have been dismissed.
+        // Authorize again: access may have been revoked during a long request or a multi-request
+        // transaction.
         let need = if let SqlKind::Read(_) = kind { Need::Query } else { Need::Write };
         if !self.who.may(need, self.backend) {
             let name = self.who.name();
-            return Err(Undone::Denied(format!("'{name}' has not the right to do this any more")));
+            return Err(Undone::Denied(format!(
+                "permission denied: '{name}' no longer has the required role"
+            )));
         }
         self.stream.has_written |= !matches!(kind, SqlKind::Read(_));
         let count = statements.len();
@@ -150,7 +154,7 @@ impl Run<'_> {
             Err(Undone::Shard(
                 ShardError::StaleToken { .. } | ShardError::TokenOfAnotherHistory { .. },
             )) => {
-                // It is told once: what it stood for is gone for good.
+                // Report this only once: the history that the token refers to is gone permanently.
                 self.stream.seen = None;
                 None
             }
@@ -200,7 +204,7 @@ pub(super) fn set_foreign_keys(on: bool) -> Statement {
     Statement::new(if on { "PRAGMA foreign_keys = on" } else { "PRAGMA foreign_keys = off" })
 }
 
-/// The result of the one statement that was asked for.
+/// The result of a request with a single statement.
 pub(super) fn first(rows: Vec<Rows>) -> Rows {
     rows.into_iter().next().unwrap_or_default()
 }

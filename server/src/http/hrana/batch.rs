@@ -1,8 +1,8 @@
-//! Batches: steps with conditions, and the shape in which drivers send what is to be done together.
+//! Hrana batches: lists of conditional steps.
 //!
-//! `BEGIN`, statements that each ask for the success of the one before, `COMMIT`, and `ROLLBACK` for when
-//! that has not succeeded: what this means is one transaction, and it is done as one, all or nothing and in
-//! one round. Any other batch is gone through step by step.
+//! Drivers send an atomic batch as `BEGIN`, statements that each require the previous step to
+//! succeed, `COMMIT`, and a `ROLLBACK` in case the commit did not succeed. That pattern is
+//! recognized and run as one transaction in a single round trip. Any other batch runs step by step.
 
 use std::ops::Range;
 
@@ -15,10 +15,10 @@ use super::proto::{Batch, BatchResult, Condition, Error, StmtResult};
 use super::stream::{Run, is_read_only, read_only};
 use super::text::{self, Kind, Mode};
 
-/// Steps of one batch.
+/// Maximum number of steps in a batch.
 const STEPS_MAX: usize = 16 * 1024;
 
-/// What came of a step.
+/// The outcome of one step.
 #[derive(Debug)]
 pub(super) enum Step {
     /// Its condition was false.
@@ -27,7 +27,7 @@ pub(super) enum Step {
     Failed(Error),
 }
 
-/// A step that is ready to be run.
+/// A validated and classified step.
 struct Ready {
     condition: Option<Condition>,
     statement: Statement,
@@ -38,8 +38,8 @@ struct Ready {
 /// Runs a batch.
 ///
 /// # Errors
-/// It is malformed, and nothing of it was done; or nobody can say more of single steps than the error
-/// says of all.
+/// The batch is malformed and was not run, or it failed in a way that cannot be attributed to one
+/// step.
 pub(super) async fn run(run: &mut Run<'_>, batch: Batch) -> Result<Vec<Step>, Error> {
     let steps = ready(run, batch)?;
     match Together::of(&steps).filter(|_| run.stream.is_autocommit()) {
@@ -48,7 +48,7 @@ pub(super) async fn run(run: &mut Run<'_>, batch: Batch) -> Result<Vec<Step>, Er
     }
 }
 
-/// As a pipeline answers it.
+/// Converts step outcomes to the form used in a pipeline response.
 pub(super) fn result(steps: Vec<Step>) -> BatchResult {
     let mut result = BatchResult::default();
     for step in steps {
@@ -67,7 +67,7 @@ fn ready(run: &mut Run<'_>, batch: Batch) -> Result<Vec<Ready>, Error> {
     let malformed = |message: String| Err(Error::new("HRANA_PROTO_ERROR", message));
     if batch.steps.len() > STEPS_MAX {
         return malformed(format!(
-            "the batch has {} steps; {STEPS_MAX} are allowed. Nothing of it was done",
+            "batch has {} steps, but the limit is {STEPS_MAX}; no steps were executed",
             batch.steps.len()
         ));
     }
@@ -75,8 +75,8 @@ fn ready(run: &mut Run<'_>, batch: Batch) -> Result<Vec<Ready>, Error> {
     for (number, step) in batch.steps.into_iter().enumerate() {
         if let Some(wrong) = step.condition.as_ref().and_then(|cond| cond.names_beyond(number)) {
             return malformed(format!(
-                "the condition of step {number} names step {wrong}, which does not come before it. \
-                 Nothing of the batch was done"
+                "the condition of step {number} refers to step {wrong}, which does not precede \
+                 it; no steps were executed"
             ));
         }
         let without_rows = step.stmt.want_rows == Some(false);
@@ -104,7 +104,7 @@ async fn one_by_one(run: &mut Run<'_>, steps: Vec<Ready>) -> Vec<Step> {
 }
 
 impl Condition {
-    /// A step that it names and that is not before `limit`.
+    /// Returns a referenced step whose index is `limit` or higher, if any.
     fn names_beyond(&self, limit: usize) -> Option<usize> {
         match self {
             Self::Ok { step } | Self::Error { step } => Some(*step).filter(|step| *step >= limit),
@@ -127,8 +127,8 @@ impl Condition {
         }
     }
 
-    /// Whether it asks for the success of `step`, and for no more than that the transaction is open. Each
-    /// part is looked at once: whoever sends it chooses how deep it is.
+    /// Whether the condition requires `step` to succeed and, at most, also an open transaction.
+    /// Visits each node once, because the client controls the nesting depth.
     fn follows(&self, step: usize) -> bool {
         match self {
             Self::Ok { step: named } => *named == step,
@@ -144,25 +144,25 @@ impl Condition {
         }
     }
 
-    /// Whether it asks that a transaction is open, and for nothing else.
+    /// Whether the condition is exactly "a transaction is open".
     fn is_inside(&self) -> bool {
         matches!(self, Self::Not { cond } if matches!(**cond, Self::IsAutocommit))
     }
 
-    /// Whether it asks that `step` has not succeeded.
+    /// Whether the condition is "`step` did not succeed".
     fn is_unless(&self, step: usize) -> bool {
         matches!(self, Self::Not { cond } if cond.follows(step))
     }
 }
 
-/// The shape of what is to be done together. Around it the JavaScript driver's `migrate` turns foreign
-/// keys off and on.
+/// Step positions of a batch that forms one transaction. The JavaScript driver's `migrate` also
+/// turns foreign keys off before it and on after it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Together {
     begin: usize,
     mode: Mode,
     body: Range<usize>,
-    /// The last steps are `COMMIT`, `ROLLBACK`, and perhaps what sets foreign keys again.
+    /// Index of `COMMIT`. It is followed by `ROLLBACK` and an optional `PRAGMA foreign_keys`.
     commit: usize,
 }
 
@@ -229,7 +229,7 @@ async fn together(
             told.extend([nothing(), Step::Skipped]);
         }
         Ended::Failed(at, error) => {
-            // What ran before the failure is undone, and has changed nothing.
+            // Steps before the failure were rolled back, so they report no changes.
             told.extend((0..at).map(|_| nothing()));
             told.push(Step::Failed(error));
             told.extend((at..shape.body.len()).map(|_| Step::Skipped));
@@ -240,10 +240,11 @@ async fn together(
     Ok(told)
 }
 
-/// How a transaction has ended.
+/// The outcome of an atomic batch.
 enum Ended {
     Done(Vec<Rows>),
-    /// At which of its statements; at their number: at its end. Nothing of it is left.
+    /// Rolled back because of the statement at this index. An index equal to the statement count
+    /// means that the commit failed.
     Failed(usize, Error),
 }
 
@@ -293,8 +294,8 @@ fn no_write(run: &Run<'_>, mode: Mode) -> Error {
     }
 }
 
-/// A failing statement is told at its step; the first that writes, of somebody who may not, at `write`. That the outcome is not known, or that nobody could run it,
-/// is told of the whole batch: of no single step it would be true.
+/// Attributes an SQL error to its step, and a permission error to the first writing step, `write`.
+/// Other errors, such as an unknown outcome or no quorum, fail the whole batch.
 fn ended(run: &Run<'_>, done: Result<Vec<Rows>, Undone>, write: usize) -> Result<Ended, Error> {
     match done {
         Ok(rows) => Ok(Ended::Done(rows)),
@@ -335,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn what_drivers_send_to_be_done_together_is_known_by_its_shape() {
+    fn driver_transaction_batches_are_recognized() {
         let none = Value::Null;
         let python = steps(&[
             (none.clone(), "BEGIN"),
@@ -365,16 +366,17 @@ mod tests {
         assert_eq!(Together::of(&empty), Some(expected));
     }
 
-    /// As deep as JSON is read, in an order in which each part could be looked at twice.
+    /// Uses the deepest nesting that the JSON parser accepts, ordered so that a naive check would
+    /// visit each level twice.
     #[test]
-    fn a_condition_of_any_depth_that_can_be_read_is_judged_in_linear_time() {
+    fn deeply_nested_condition_is_checked_in_linear_time() {
         let open = not(json!({ "type": "is_autocommit" }));
         for (innermost, together) in [(ok(0), true), (ok(1), false)] {
             let mut condition = innermost;
             for _ in 0..58 {
                 condition = json!({ "type": "and", "conds": [open, condition] });
             }
-            // From the text, as it comes: deeper than this it is refused.
+            // Parse from text, as for a real request, so that the depth limit applies.
             let condition = condition.to_string();
             let condition: Value = serde_json::from_str(&condition).unwrap();
             let batch = steps(&[
@@ -388,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_means_anything_else_is_not_taken_for_one_transaction() {
+    fn other_batches_are_not_treated_as_atomic() {
         let none = Value::Null;
         let error = json!({ "type": "error", "step": 0 });
         let either = json!({ "type": "or", "conds": [ok(1)] });
@@ -399,7 +401,7 @@ mod tests {
             vec![(none.clone(), "BEGIN")],
             // Without ROLLBACK the transaction stays open when a step fails.
             vec![(none.clone(), "BEGIN"), (ok(0), insert), (ok(1), commit)],
-            // A step that runs though the one before has failed.
+            // A step that runs even if the previous one failed.
             vec![
                 (none.clone(), "BEGIN"),
                 (ok(0), insert),
@@ -454,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_are_true_of_what_has_run_and_false_of_what_was_passed_over() {
+    fn skipped_steps_match_neither_ok_nor_error() {
         let done = [nothing(), Step::Failed(Error::new("X", "x")), Step::Skipped];
         let holds = |condition: Value, autocommit: bool| {
             let condition: Condition = serde_json::from_value(condition).unwrap();
@@ -472,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn a_condition_names_only_steps_before_its_own() {
+    fn condition_may_refer_only_to_earlier_steps() {
         let beyond = |condition: Value, limit: usize| {
             serde_json::from_value::<Condition>(condition).unwrap().names_beyond(limit)
         };

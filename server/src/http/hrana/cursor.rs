@@ -1,7 +1,7 @@
-//! The results of a batch, line by line.
+//! Hrana cursors: the results of a batch as newline-delimited JSON.
 //!
-//! The batch has run to its end before the first line is sent: its results are bounded, and so a baton is
-//! never in the hands of two requests.
+//! The batch runs to completion before the first line is sent. Its results are bounded, and this
+//! way two requests never use the same baton at once.
 
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::batch::Step;
 use super::proto::{Col, CursorAnswer, Error, Told, cols, told};
 
-/// A line behind the first.
+/// A response line after the first.
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 enum Entry<'e> {
@@ -21,7 +21,7 @@ enum Entry<'e> {
     Error { error: &'e Error },
 }
 
-/// The answer to a cursor.
+/// Builds the response to a cursor request.
 pub(super) fn answer(baton: Option<String>, steps: Result<Vec<Step>, Error>) -> Response {
     let body = lines(baton, &steps);
     ([(header::CONTENT_TYPE, "application/x-ndjson")], body).into_response()
@@ -55,7 +55,7 @@ fn put_step(out: &mut Vec<u8>, step: usize, what: &Step) {
 }
 
 fn put(out: &mut Vec<u8>, line: &impl Serialize) {
-    // Writing to memory does not fail, and what is written has no keys but text.
+    // Cannot fail: the output is in memory and all map keys are strings.
     let written = serde_json::to_writer(&mut *out, line);
     debug_assert!(written.is_ok(), "{written:?}");
     out.push(b'\n');
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_step_that_ran_has_its_lines_and_the_baton_comes_first() {
+    fn cursor_sends_baton_then_lines_for_executed_steps() {
         let rows = Rows {
             columns: vec![Column { name: "a".to_owned(), decltype: Some("INTEGER".to_owned()) }],
             rows: vec![vec![Value::Integer(1)], vec![Value::Null]],

@@ -1,4 +1,4 @@
-//! What a statement is, without running it.
+//! The Hrana `describe` request.
 
 use quorate_core::engine::{Rows, Statement, Value};
 use quorate_core::shard::{Consistency, SqlKind};
@@ -11,12 +11,12 @@ use super::stream::{Run, is_unknown, no_statement, too_big};
 use super::text::{self, Kind};
 
 impl Run<'_> {
-    /// What a statement is, without running it.
+    /// Returns a statement's parameters, columns and kind without running it.
     pub(super) async fn describe(&mut self, given: &SqlText) -> Result<Description, Error> {
         self.has_room()?;
         let sql = self.sql(given)?;
-        // A driver describes what it prepares, which may be several statements, of which it runs the
-        // first.
+        // A driver may prepare text with several statements. It runs only the first, so describe
+        // that one.
         let sql = text::statements(sql).first().map(|first| (*first).to_owned());
         let sql = sql.ok_or_else(no_statement)?;
         if sql.len() > SQL_BYTES_MAX {
@@ -37,7 +37,7 @@ impl Run<'_> {
             Inside::Open(_) => self.step(describe).await?,
             _ => {
                 let described = match self.done(vec![describe.clone()], false).await {
-                    // The copy here may lag, and lack a column that is new.
+                    // The local copy may lag and lack a new column.
                     Err(error) if is_unknown(&error) => {
                         self.ask(vec![describe], SqlKind::Read(Consistency::Linearizable)).await
                     }
@@ -50,7 +50,7 @@ impl Run<'_> {
     }
 }
 
-/// What `DESCRIBE` has answered.
+/// Parses the rows returned by the engine's `DESCRIBE` statement.
 fn description(rows: Rows) -> Description {
     let (mut params, mut cols) = (Vec::new(), Vec::new());
     let (mut is_explain, mut is_readonly) = (false, false);
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_description_is_read_from_the_rows_that_the_engine_gives() {
+    fn description_is_parsed_from_engine_rows() {
         let row = |what: &str, name: Option<&str>, decltype: Option<&str>| -> Vec<Value> {
             let text = |text: &str| Value::Text(text.to_owned());
             let optional = |given: Option<&str>| given.map_or(Value::Null, text);

@@ -1,28 +1,29 @@
-//! Whose a stream is.
+//! Identifies the client that a stream belongs to.
 
 use super::super::access::{Need, Who};
 use super::super::backend::Backend;
 use super::super::proxy::Shown;
 
-/// Whose a stream is.
+/// The client that a stream belongs to.
 #[derive(Clone, Debug)]
 pub(super) enum Holder {
-    /// Somebody whom the node knows.
+    /// A principal that this node has authenticated.
     Known(Who),
-    /// Somebody whom only the cluster knows, by what it shows.
+    /// A proxy client, identified by its token. Only the cluster can validate it.
     Shown(Shown),
 }
 
 impl Holder {
-    /// For messages and logs.
+    /// Name for messages and logs.
     pub(super) fn name(&self) -> &str {
         match self {
             Self::Known(who) => who.name(),
-            Self::Shown(_) => "the holder of this token",
+            Self::Shown(_) => "this token",
         }
     }
 
-    /// Whether it may, by the document as it is now. At a proxy the cluster judges each request.
+    /// Whether the holder currently has the access `need`. Always true in a proxy, where the
+    /// cluster authorizes each request.
     pub(super) fn may(&self, need: Need, backend: &Backend) -> bool {
         match (backend, self) {
             (Backend::Node(app), Self::Known(who)) => {
@@ -32,7 +33,7 @@ impl Holder {
         }
     }
 
-    /// Whether the other is the same somebody.
+    /// Whether `other` is the same identity.
     pub(super) fn is(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Known(who), Self::Known(other)) => who.is(other),

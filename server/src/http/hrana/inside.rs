@@ -1,9 +1,9 @@
 //! Interactive transactions on a stream.
 //!
-//! One that writes, or may, is open at the owner of the shard, and no other writes while it is: from its
-//! `BEGIN` on, also if that says `DEFERRED`, so that what it reads is what it changes. The owner ends it when
-//! it takes too long, or when nothing is asked of it for a while. One that was begun `READONLY` holds up
-//! nobody: it reads from a snapshot (see `snapshot`).
+//! A transaction that may write is opened at the shard's owner and blocks other writers from
+//! `BEGIN` on, even if it is `DEFERRED`, so that its reads stay valid for its writes. The owner
+//! aborts it if it runs or idles for too long. A `READONLY` transaction blocks nothing, because it
+//! reads from a snapshot.
 
 use quorate_core::engine::{Rows, SqlErrorKind, Statement};
 use quorate_core::node::SqlRequest;
@@ -15,22 +15,23 @@ use super::proto::Error;
 use super::snapshot::Snapshot;
 use super::stream::{Run, TIMEOUT};
 
-/// Where a stream is.
+/// The transaction state of a stream.
 pub(super) enum Inside {
-    /// Outside of any transaction.
+    /// No transaction is open.
     Nothing,
     /// Outside of any transaction, after a failed `COMMIT` ended the last one. Drivers respond
     /// with `ROLLBACK`, which must succeed or its error would hide that of the `COMMIT`.
     CommitFailed,
-    /// In one that only reads, with its snapshot once it has read.
+    /// In a read-only transaction. The snapshot is opened by the first read.
     ReadOnly(Option<Snapshot>),
-    /// In one that is open at the owner.
+    /// In a transaction that is open at the owner.
     Open(Open),
-    /// In one that is gone, for this reason: until its holder has said ROLLBACK nothing is run, for it
-    /// would be run by itself.
+    /// The transaction was aborted for this reason. Statements fail until the client sends
+    /// `ROLLBACK`, because they would otherwise autocommit.
     Lost(String),
-    /// In one that was on another stream, of which its holder has had no answer, or which is not there any more:
-    /// what came of it he cannot know. He is told this until he has ended it.
+    /// The transaction belonged to a stream that has expired or whose response the client missed,
+    /// so the client cannot know its state. Statements fail with this error until the client ends
+    /// the transaction.
     Elsewhere(Error),
 }
 
@@ -40,14 +41,15 @@ impl Inside {
     }
 }
 
-/// A transaction that is open at the owner. Dropped, it is undone.
+/// A transaction that is open at the owner. It is rolled back on drop.
 pub(super) struct Open {
     backend: Backend,
     database: String,
     id: TransactionId,
-    /// How the database has its foreign keys, if they were turned for the transaction.
+    /// The database's `foreign_keys` setting, to be restored before commit if the stream overrides
+    /// it.
     foreign_keys: Option<bool>,
-    /// It has ended.
+    /// The transaction has ended and needs no rollback.
     is_over: bool,
 }
 
@@ -64,7 +66,7 @@ impl Open {
 
 impl Drop for Open {
     fn drop(&mut self) {
-        // Whoever does not hear of it ends it when nothing is asked of it.
+        // Best effort: if the request is lost, the owner aborts the transaction once it is idle.
         if !self.is_over
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
@@ -74,17 +76,17 @@ impl Drop for Open {
     }
 }
 
-/// The transaction is gone.
+/// The error for a statement in an aborted transaction.
 pub(super) fn lost(reason: &str) -> Error {
     let message = format!(
-        "the transaction is lost, and nothing of it was done: {reason}. Nothing more is run on this \
-         stream before ROLLBACK; then begin it anew"
+        "the transaction is lost: {reason}. No changes were made; send ROLLBACK, then retry the \
+         transaction from BEGIN"
     );
     Error::new("TRANSACTION_LOST", message)
 }
 
 impl Run<'_> {
-    /// Begins one at the owner.
+    /// Begins a transaction at the owner.
     pub(super) async fn open(&mut self) -> Result<(), Undone> {
         let turn = self.foreign_keys_to_turn().await?;
         let Reply::Began { transaction: id } = self.reply(Vec::new(), SqlKind::Begin).await? else {
@@ -98,7 +100,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Turns foreign keys as the stream has them, in a transaction that has just begun.
+    /// Applies the stream's `foreign_keys` override to a transaction that has just begun.
     pub(super) async fn turn_foreign_keys(&mut self) -> Result<(), Error> {
         match (&self.stream.inside, self.stream.foreign_keys) {
             (Inside::Open(Open { foreign_keys: Some(_), .. }), Some(wanted)) => {
@@ -108,7 +110,7 @@ impl Run<'_> {
         }
     }
 
-    /// Runs a statement in the one that is open.
+    /// Runs a statement in the open transaction.
     pub(super) async fn step(&mut self, statement: Statement) -> Result<Rows, Error> {
         let Inside::Open(open) = &self.stream.inside else {
             return Err(self.told(&ShardError::OutcomeUnknown.into()));
@@ -123,14 +125,14 @@ impl Run<'_> {
             Err(error) => error,
         };
         match error {
-            // Nothing ran, and the transaction is as it was.
+            // The statement did not run, and the transaction is intact.
             Undone::Shard(ShardError::Busy | ShardError::TimedOut) | Undone::TimedOut(_) => {
                 Err(self.told(&error))
             }
             Undone::Shard(ShardError::TransactionLost { reason }) => Err(self.lose(reason)),
-            // It may have run. It is never committed, so that nothing is left of it.
+            // The statement may have run. Abort the transaction so that it is never committed.
             Undone::Shard(ShardError::OutcomeUnknown) => {
-                Err(self.lose("the node that had it open does not answer".to_owned()))
+                Err(self.lose("the node running it is not responding".to_owned()))
             }
             other => {
                 let told = self.told(&other).message;
@@ -198,7 +200,7 @@ impl Run<'_> {
         }
     }
 
-    /// `ROLLBACK`.
+    /// Runs `ROLLBACK`.
     pub(super) async fn rollback(&mut self) -> Result<(), Error> {
         match std::mem::replace(&mut self.stream.inside, Inside::Nothing) {
             Inside::CommitFailed | Inside::ReadOnly(_) | Inside::Lost(_) | Inside::Elsewhere(_) => {
@@ -212,7 +214,7 @@ impl Run<'_> {
         }
     }
 
-    /// Leaves whatever transaction there is.
+    /// Rolls back the current transaction, if any.
     pub(super) async fn abandon(&mut self) {
         if let Inside::Open(open) = std::mem::replace(&mut self.stream.inside, Inside::Nothing) {
             open.undo().await;

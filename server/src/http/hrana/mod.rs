@@ -1,40 +1,26 @@
-//! Hrana 1, 2 and 3 over HTTP in JSON, so that the libSQL drivers work unchanged, at any node.
+//! Hrana 1, 2 and 3 over HTTP with JSON, so that libSQL drivers work unchanged against any node.
 //!
-//! ```text
-//! path       which paths these are
-//! proto      what is sent and answered
-//! problem    errors, with codes for programs
-//! text       where a statement ends, and what it is
-//! streams    the streams between two requests, and their batons
-//! stream     one stream: what is run on it, and how
-//! asking     what a stream asks the database
-//! describe   what a statement is, without running it
-//! inside     interactive transactions
-//! snapshot   read-only transactions
-//! holder     whose a stream is
-//! batch      steps with conditions
-//! cursor     a batch whose results come line by line
-//! ```
-//!
-//! | path, behind `/db/{db}` or by itself | method | |
+//! | Path, optionally under `/db/{db}` | Method | Purpose |
 //! |---|---|---|
-//! | `/v1`, `/v2`, `/v3` | GET | 200: the version is spoken |
-//! | `/v1/execute`, `/v1/batch` | POST | one statement, one batch, on a stream of its own |
+//! | `/v1`, `/v2`, `/v3` | GET | version probe; returns 200 |
+//! | `/v1/execute`, `/v1/batch` | POST | one statement or batch on a temporary stream |
 //! | `/v2/pipeline`, `/v3/pipeline` | POST | requests on a stream |
-//! | `/v3/cursor` | POST | a batch on a stream, answered line by line |
+//! | `/v3/cursor` | POST | a batch on a stream, with line-delimited results |
 //!
-//! Without `/db/{db}` it is the database that `--default-database` names, or else the only one. It is
-//! the shard `main` always.
+//! Without `/db/{db}`, requests use `--default-database` or else the only database. They always use
+//! the shard `main`.
 //!
-//! A reader may send what reads, a writer everything; each statement is looked at. What begins as a read is
-//! answered from the node's own copy, as the database's `readQuorum` says, and a stream sees what it
-//! has been answered before; what writes goes to the owner, wherever it is. Nothing is ever redirected.
-//! A request that cannot be read is refused with 400 before anything is done; what fails in a pipeline
-//! is an error in its place, and the others are carried out.
+//! Each statement is authorized separately. Reads are served by the local copy, subject to the
+//! database's `readQuorum`, and are monotonic within a stream. Writes are forwarded to the owner;
+//! clients are never redirected. A malformed request is rejected with 400 before anything runs. A
+//! failed request in a pipeline returns an error in its position, and the other requests still run.
 //!
-//! Bounds: [`BODY_BYTES_MAX`] of a request, and of the SQL that it names, [`REQUESTS_MAX`] in a pipeline,
-//! results up to [`stream::ANSWER_BYTES_MAX`] and one more, [`streams::STREAMS_MAX`] streams that are idle for
-//! [`streams::IDLE_MAX`], in a transaction [`streams::IDLE_MAX_INSIDE`].
+//! Limits:
+//! - Request body, and the SQL that it references: [`BODY_BYTES_MAX`].
+//! - Requests per pipeline: [`REQUESTS_MAX`].
+//! - Response size: [`stream::ANSWER_BYTES_MAX`] plus one result.
+//! - Idle streams: [`streams::STREAMS_MAX`], each kept for [`streams::IDLE_MAX`], or
+//!   [`streams::IDLE_MAX_INSIDE`] in a transaction.
 
 mod asking;
 mod batch;
@@ -83,38 +69,40 @@ use super::backend::Backend;
 use super::coming::Coming;
 use super::proxy;
 
-/// The longest body of a request, in bytes: BLOBs come as base64.
+/// Maximum request body size in bytes. Allows for base64-encoded BLOBs.
 const BODY_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// How much of a longer one is read and thrown away, that its sender hears why it is refused.
+/// An oversized body is read and discarded up to this size, so that the client receives the error
+/// response.
 const DRAIN_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Requests of one pipeline.
+/// Maximum number of requests in a pipeline.
 const REQUESTS_MAX: usize = 4096;
-/// Between two looks for streams that are idle.
+/// Interval between checks for expired streams.
 const SWEEP: Duration = Duration::from_secs(1);
 
-/// What belongs to Hrana in a node, or in a proxy.
+/// The Hrana state of a node or proxy.
 pub(super) struct Hrana {
-    /// Whose requests name no database.
+    /// The database for requests that name none.
     default: Option<String>,
     streams: Streams,
-    /// Somebody looks for streams that are idle.
+    /// Whether the sweeper task is running.
     sweeping: AtomicBool,
-    /// The node, as batons name it.
+    /// Cached ID of this node, which is embedded in batons.
     node: OnceCell<NodeId>,
 }
 
 impl Hrana {
-    /// `default`: the database of requests that name none; without it the only one there is.
+    /// `default` is the database for requests that name none. If it is `None`, the only database is
+    /// used.
     ///
     /// # Errors
-    /// The operating system gives no randomness.
+    /// The OS random number generator failed.
     pub(super) fn new(default: Option<String>) -> std::io::Result<Self> {
         let (streams, sweeping) = (Streams::new()?, AtomicBool::new(false));
         Ok(Self { default, streams, sweeping, node: OnceCell::new() })
     }
 }
 
-/// Answers a request of Hrana, from the node.
+/// Handles a Hrana request on a node.
 pub(super) async fn serve(
     app: App,
     peer: Peer,
@@ -125,7 +113,7 @@ pub(super) async fn serve(
     respond(admit, asked, request).await.unwrap_or_else(Refusal::into_response)
 }
 
-/// Answers a request of Hrana, from a cluster.
+/// Handles a Hrana request on a proxy.
 pub(super) async fn serve_through(
     proxy: &proxy::Proxy,
     asked: Asked,
@@ -149,10 +137,14 @@ async fn respond<'a>(
     if !fits {
         let method = if probes { "GET" } else { "POST" };
         let code = StatusCode::METHOD_NOT_ALLOWED;
-        return Err(Refusal::new(code, "HRANA_PROTO_ERROR", format!("send it as {method}")));
+        return Err(Refusal::new(
+            code,
+            "HRANA_PROTO_ERROR",
+            format!("method not allowed: use {method}"),
+        ));
     }
     if probes {
-        // Drivers ask without a token, and learn nothing that is not in the documentation.
+        // Drivers probe without a token, and the response reveals nothing.
         let plain = [(header::CONTENT_TYPE, "text/plain")];
         return Ok((StatusCode::OK, plain, "Hrana over HTTP, JSON\n").into_response());
     }
@@ -167,7 +159,7 @@ async fn respond<'a>(
     }
 }
 
-/// Who asks, and of which database.
+/// An authenticated request's client, backend and database.
 struct Caller<'a> {
     hrana: &'a Arc<Hrana>,
     backend: Backend,
@@ -186,7 +178,7 @@ impl<'a> Caller<'a> {
         let document = app.handle.configuration();
         let Some(document) = document else {
             let code = StatusCode::SERVICE_UNAVAILABLE;
-            let message = "this node is in no cluster yet: ask another, or wait";
+            let message = "this node has not joined a cluster yet; retry later or use another node";
             return Err(Refusal::new(code, "UNAVAILABLE", message));
         };
         let known = document.databases.keys().map(String::as_str).collect();
@@ -195,7 +187,7 @@ impl<'a> Caller<'a> {
         Ok(Self { hrana: &app.hrana, backend, who: who.into(), database })
     }
 
-    /// Somebody whom the cluster lets in. What it may do there the cluster says when it tries.
+    /// Authenticates a proxy client against the cluster, which then authorizes each request.
     async fn through(
         proxy: &'a proxy::Proxy,
         headers: &HeaderMap,
@@ -205,7 +197,7 @@ impl<'a> Caller<'a> {
         let layout = caller.let_in(TIMEOUT).await?;
         let mut known: BTreeSet<&str> =
             layout.shards.iter().map(|shard| shard.database.as_str()).collect();
-        // One that was made a moment ago is not in every layout yet: the cluster knows.
+        // A new database may not be in the layout yet, so ask the cluster.
         if let Which::Named(name) = &which
             && !known.contains(name.as_str())
             && caller.has(name).await?
@@ -218,16 +210,17 @@ impl<'a> Caller<'a> {
         Ok(Self { hrana: &proxy.hrana, backend, who, database })
     }
 
-    /// When all has come: whoever has taken his time may have been dismissed.
+    /// Authorizes again after the body has been read, since access may have been revoked meanwhile.
     fn check_again(&self) -> Result<(), Refusal> {
         if self.who.may(Need::Query, &self.backend) {
             return Ok(());
         }
-        let message = "you may not ask this any more. Nothing was done";
+        let message = "permission denied: access was revoked; no changes were made";
         Err(Refusal::new(StatusCode::FORBIDDEN, "AUTH_FORBIDDEN", message))
     }
 
-    /// The stream of `baton`, or a new one, for the request `body`.
+    /// Leases the stream that `baton` refers to, or a new one. `body` is used to detect duplicate
+    /// requests.
     fn stream(&self, baton: Option<&str>, body: &[u8]) -> Result<Lease<'a>, Refusal> {
         let streams = &self.hrana.streams;
         let Some(baton) = baton else {
@@ -237,7 +230,7 @@ impl<'a> Caller<'a> {
         streams.take(given, &self.who, &self.database, |node| self.backend.name_of(node))
     }
 
-    /// The baton of a stream that stays open.
+    /// Returns the lease and, unless the stream is closed, its next baton.
     async fn keep(&self, mut lease: Lease<'a>) -> Option<String> {
         if lease.stream().is_closed {
             return None;
@@ -261,7 +254,7 @@ impl<'a> Caller<'a> {
         let PipelineRequest { baton, requests } = json(&body)?;
         if requests.len() > REQUESTS_MAX {
             return Err(Refusal::malformed(format!(
-                "the pipeline has {} requests; {REQUESTS_MAX} are allowed. Nothing was done",
+                "pipeline has {} requests, but the limit is {REQUESTS_MAX}; no changes were made",
                 requests.len()
             )));
         }
@@ -307,7 +300,7 @@ impl<'a> Caller<'a> {
     }
 }
 
-/// The database that is meant, of those there are.
+/// Resolves the requested database among the `known` ones.
 fn database(
     which: Which,
     default: Option<&str>,
@@ -315,7 +308,7 @@ fn database(
 ) -> Result<String, Refusal> {
     let lost = match &which {
         Which::Lost => {
-            "; this driver needs a slash at the end of its URL, or it loses the name of the database: \
+            "; this driver drops the database name unless its URL has a trailing slash: \
              http://HOST:PORT/db/NAME/"
         }
         Which::Named(_) | Which::Default => "",
@@ -331,12 +324,13 @@ fn database(
         Some(name) if known.contains(name.as_str()) => return Ok(name),
         Some(name) => {
             let shown: String = name.chars().take(80).collect();
-            format!("there is no database '{shown}'; `quorate db list` lists them")
+            format!("database '{shown}' does not exist; run `quorate db list` to see all databases")
         }
-        None if known.is_empty() => "there is no database".to_owned(),
+        None if known.is_empty() => "no database exists yet".to_owned(),
         None => format!(
-            "there are {} databases: name one, as in http://HOST:PORT/db/NAME, or start the node with \
-             --default-database (a proxy: with --to quorate://HOST/NAME)",
+            "no database specified, and there are {} databases: use http://HOST:PORT/db/NAME, or \
+             set a default with `quorate start --default-database` or `quorate proxy --to \
+             quorate://HOST/NAME`",
             known.len()
         ),
     };
@@ -344,13 +338,13 @@ fn database(
     Err(Refusal::new(code, "UNKNOWN_DATABASE", format!("{problem}{lost}")))
 }
 
-/// The body of a request, as a whole.
+/// Reads the whole request body, up to the size limit.
 async fn read(mut body: Coming) -> Result<Bytes, Refusal> {
     let mut held = Vec::new();
     let mut length = 0_usize;
     while let Some(frame) = body.frame().await {
         let Ok(frame) = frame else {
-            return Err(Refusal::malformed("the request broke off. Nothing was done"));
+            return Err(Refusal::malformed("incomplete request body; no changes were made"));
         };
         let Ok(data) = frame.into_data() else { continue };
         length += data.len();
@@ -364,27 +358,28 @@ async fn read(mut body: Coming) -> Result<Bytes, Refusal> {
     }
     if length > BODY_BYTES_MAX {
         let message = format!(
-            "the request is longer than {BODY_BYTES_MAX} bytes: split it. Nothing was done"
+            "request is longer than {BODY_BYTES_MAX} bytes; split it. No changes were made"
         );
         return Err(Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, "REQUEST_TOO_LARGE", message));
     }
     Ok(held.into())
 }
 
-/// What a body says, whatever its content type.
+/// Parses a body as JSON, ignoring its content type.
 fn json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
     serde_json::from_slice(body).map_err(|error| {
-        Refusal::malformed(format!("the request cannot be read: {error}. Nothing was done"))
+        Refusal::malformed(format!("malformed request: {error}; no changes were made"))
     })
 }
 
-/// Closes streams that are idle, until there are none.
+/// Closes expired streams periodically. Exits when no streams remain.
 async fn sweep(hrana: Arc<Hrana>) {
     loop {
         tokio::time::sleep(SWEEP).await;
         if !hrana.streams.sweep(Instant::now()) {
             hrana.sweeping.store(false, Ordering::Release);
-            // One that was kept meanwhile has found somebody sweeping.
+            // A stream stored just before the flag was cleared did not start a sweeper, so check
+            // again.
             if hrana.streams.is_empty() || hrana.sweeping.swap(true, Ordering::AcqRel) {
                 return;
             }
@@ -397,7 +392,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_database_is_the_one_named_or_the_default_or_the_only_one() {
+    fn database_resolves_to_named_then_default_then_only() {
         let named = |name: &str| Which::Named(name.to_owned());
         let of = |which, default, names: &[&str]| {
             let known = names.iter().copied().collect();
@@ -408,11 +403,11 @@ mod tests {
         assert_eq!(of(Which::Default, Some("other"), &both), Ok("other".to_owned()));
         assert_eq!(of(Which::Lost, None, &["demo"]), Ok("demo".to_owned()));
         for (which, default, names, part) in [
-            (named("x"), None, both.as_slice(), "no database 'x'"),
+            (named("x"), None, both.as_slice(), "database 'x' does not exist"),
             (Which::Default, None, &both, "2 databases"),
-            (Which::Lost, None, &both, "slash at the end"),
-            (Which::Default, None, &[], "there is no database"),
-            (Which::Default, Some("x"), &both, "no database 'x'"),
+            (Which::Lost, None, &both, "trailing slash"),
+            (Which::Default, None, &[], "no database exists"),
+            (Which::Default, Some("x"), &both, "database 'x' does not exist"),
         ] {
             let problem = of(which, default, names).unwrap_err();
             assert!(problem.contains(part), "{problem}");

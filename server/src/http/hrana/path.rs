@@ -1,16 +1,16 @@
-//! Which paths are those of Hrana.
+//! Matches request paths to Hrana endpoints.
 //!
-//! Drivers put their own part behind the address of the database, some as text and some as a relative
-//! reference: so a slash at the end or none, and several for one, are all the same here.
+//! Some drivers append their path to the database URL as text, and others resolve it as a relative
+//! reference. Trailing and repeated slashes are therefore ignored.
 
 use std::borrow::Cow;
 
 use percent_encoding::percent_decode_str;
 
-/// What is asked for.
+/// A Hrana endpoint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Endpoint {
-    /// `GET v2` and `v3`: whether the version is spoken.
+    /// `GET v1`, `v2` or `v3`: checks whether the version is supported.
     Probe,
     /// `POST v1/execute`.
     Execute,
@@ -22,19 +22,19 @@ pub(super) enum Endpoint {
     Cursor,
 }
 
-/// Of which database.
+/// How a path selects the database.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Which {
     /// `/db/{db}`.
     Named(String),
-    /// The path names none.
+    /// The path names no database.
     Default,
-    /// The path is that of a driver which took `http://host/db/NAME`, without a slash at its end, for a
-    /// base, and so has lost the name.
+    /// The driver resolved its path against `http://host/db/NAME` without a trailing slash, which
+    /// dropped the name.
     Lost,
 }
 
-/// What a path of Hrana asks for; `None`: it is none.
+/// Parses a path. Returns `None` if it is not a Hrana path.
 pub(in crate::http) fn asked(path: &str) -> Option<Asked> {
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
     let (which, rest) = match parts.as_slice() {
@@ -48,7 +48,7 @@ pub(in crate::http) fn asked(path: &str) -> Option<Asked> {
     Some(Asked { which, endpoint: endpoint(rest)? })
 }
 
-/// A path of Hrana, read.
+/// A parsed Hrana path.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(in crate::http) struct Asked {
     pub(super) which: Which,
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slashes_at_the_end_or_doubled_change_nothing() {
+    fn trailing_and_repeated_slashes_are_ignored() {
         let named = |endpoint| Some(Asked { which: Which::Named("demo".to_owned()), endpoint });
         for (path, expected) in [
             ("/db/demo/v2/pipeline", named(Endpoint::Pipeline)),
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn other_paths_are_left_to_others() {
+    fn other_paths_do_not_match() {
         for path in [
             "/",
             "",

@@ -1,4 +1,4 @@
-//! Errors as drivers are told them: a message for people, and a code for programs.
+//! Maps errors to Hrana's format: a human-readable message and a machine-readable code.
 
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
@@ -12,13 +12,13 @@ use super::super::backend::{Backend, Undone};
 use super::super::sql;
 use super::proto::Error;
 
-/// A request that is refused as a whole: its stream, if it named one, is not touched by it unless the
-/// message says so.
+/// An HTTP-level rejection of a whole request. It leaves the request's stream untouched unless the
+/// message says otherwise.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Refusal {
     status: StatusCode,
     error: Error,
-    /// Whoever guessed too often is told for how many seconds.
+    /// Value of the `Retry-After` header for a rate-limited client, in seconds.
     retry_after: Option<u64>,
 }
 
@@ -27,12 +27,12 @@ impl Refusal {
         Self { status, error: Error::new(code, message), retry_after: None }
     }
 
-    /// 400: it is not as the protocol has it.
+    /// A 400 response for a protocol violation.
     pub(super) fn malformed(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "HRANA_PROTO_ERROR", message)
     }
 
-    /// Version 1 knows no results that are errors: the status says so.
+    /// Maps an error to an HTTP status, because Hrana 1 has no in-band error results.
     pub(super) fn of(error: Error) -> Self {
         let status = match error.code.as_str() {
             "UNKNOWN_DATABASE" => StatusCode::NOT_FOUND,
@@ -51,7 +51,7 @@ impl Refusal {
         Self { status, error, retry_after: None }
     }
 
-    /// What it says, to be told on a stream.
+    /// Converts the rejection to an error that can be returned on a stream.
     pub(super) fn into_error(self) -> Error {
         self.error
     }
@@ -83,7 +83,7 @@ impl From<Shut> for Refusal {
 impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
         let Error { message, code } = self.error;
-        // Go's driver looks for the message under another name.
+        // The Go driver reads the message from `error`.
         let said = json!({ "message": message, "code": code, "error": message });
         let mut response = (self.status, Json(said)).into_response();
         if self.status == StatusCode::UNAUTHORIZED {
@@ -102,15 +102,16 @@ impl Error {
         Self { message: message.into(), code: code.to_owned() }
     }
 
-    /// Why something was not done, or not certainly.
+    /// Converts a backend error.
     pub(super) fn of(backend: &Backend, error: &Undone) -> Self {
         match error {
             Undone::Shard(ShardError::Sql(error)) => Self::of_sql(error),
-            // Said so that nobody takes it for a failure like others, and sends the write again.
+            // Make clear that this is not an ordinary failure, so that the write is not blindly
+            // retried.
             Undone::Shard(ShardError::OutcomeUnknown) => Self::new(
                 "OUTCOME_UNKNOWN",
-                "whether this was done is not known: the node that ran it went before it answered. \
-                 Look, before you send it again",
+                "outcome unknown: the node running the request failed before it responded. Check \
+                 whether the request was applied before retrying",
             ),
             Undone::NotLetIn(_) => Self::new("AUTH_REQUIRED", error.to_string()),
             Undone::Denied(_) => Self::new("SQLITE_AUTH", error.to_string()),
@@ -121,7 +122,7 @@ impl Error {
         }
     }
 
-    /// What SQLite has said, or the rules for what can be replicated.
+    /// Converts an error from SQLite or from the checks for replicable SQL.
     pub(super) fn of_sql(error: &SqlError) -> Self {
         let code = match (error.kind, error.code) {
             (SqlErrorKind::Statement, 0) => "ARGS_INVALID",
@@ -139,17 +140,18 @@ impl Error {
         }
     }
 
-    /// The statement writes, and whoever sends it may only read.
+    /// The error for a write by a user with the reader role.
     pub(super) fn may_not_write(name: &str) -> Self {
         let message = format!(
-            "this needs the role writer; '{name}' is a reader. An admin changes that with `quorate user \
-             role {name} writer`. Nothing of the statement was done"
+            "permission denied: this statement requires the writer role, but '{name}' is a \
+             reader; no changes were made. An admin can change the role with `quorate user role \
+             {name} writer`"
         );
         Self::new("SQLITE_AUTH", message)
     }
 }
 
-/// SQLite's name for one of its result codes; that of the primary one if the extended one is not known.
+/// SQLite's name for a result code. An unknown extended code falls back to its primary code.
 fn name(code: i32) -> &'static str {
     match code {
         275 => "SQLITE_CONSTRAINT_CHECK",
@@ -212,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn codes_have_the_names_that_sqlite_gives_them() {
+    fn error_codes_use_sqlite_names() {
         use SqlErrorKind::{Constraint, Engine, ReadOnly, Statement, TooLarge, Type};
         for (kind, code, expected) in [
             (Constraint, ffi::SQLITE_CONSTRAINT_UNIQUE, "SQLITE_CONSTRAINT_UNIQUE"),
@@ -238,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_of_sqlite_says_that_it_is() {
+    fn sqlite_messages_are_prefixed() {
         let conn = Connection::open_in_memory().unwrap();
         let error = conn.prepare("SELEC 1").unwrap_err().to_string();
         let sql = |code| SqlError {

@@ -1,8 +1,8 @@
-//! What is sent and answered, as the specifications of Hrana 1, 2 and 3 over HTTP have it in JSON.
+//! JSON request and response types of Hrana 1, 2 and 3 over HTTP.
 //!
-//! Own types, not those of the crate `libsql-hrana`: that one refuses strings with escapes in them where
-//! it expects integers or base64, does not know what kind of value was wrong, and brings protocol buffers.
-//! Fields that are not known are passed over; a field that is `null` is as good as none.
+//! The `libsql-hrana` crate is not used because it rejects escaped strings where it expects
+//! integers or base64, does not report which kind of value was invalid, and depends on protocol
+//! buffers. Unknown fields are ignored, and `null` is equivalent to an absent field.
 
 use base64::Engine as _;
 use base64::alphabet;
@@ -14,7 +14,7 @@ use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 
-/// BLOBs come with padding or without; they go without, as from libSQL's own server.
+/// Accepts base64 with or without padding. Responses omit the padding, as sqld does.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
@@ -23,7 +23,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 /// The body of `POST v2/pipeline` and `v3/pipeline`.
 #[derive(Debug, Deserialize)]
 pub(super) struct PipelineRequest {
-    /// The stream; `None`: a new one.
+    /// Identifies the stream. `None` opens a new one.
     #[serde(default)]
     pub(super) baton: Option<String>,
     pub(super) requests: Vec<StreamRequest>,
@@ -63,7 +63,7 @@ pub(super) enum StreamRequest {
     GetAutocommit,
 }
 
-/// SQL, or the number under which it was stored.
+/// SQL text, or the ID under which it was stored.
 #[derive(Debug, Deserialize)]
 pub(super) struct SqlText {
     #[serde(default)]
@@ -85,20 +85,20 @@ pub(super) struct Stmt {
     pub(super) want_rows: Option<bool>,
 }
 
-/// A value for a parameter that has a name.
+/// A value for a named parameter.
 #[derive(Debug, Deserialize)]
 pub(super) struct NamedArg {
     pub(super) name: String,
     pub(super) value: Given,
 }
 
-/// Statements with conditions.
+/// A list of conditional statements.
 #[derive(Debug, Deserialize)]
 pub(super) struct Batch {
     pub(super) steps: Vec<BatchStep>,
 }
 
-/// One of them.
+/// One step of a batch.
 #[derive(Debug, Deserialize)]
 pub(super) struct BatchStep {
     #[serde(default)]
@@ -106,7 +106,7 @@ pub(super) struct BatchStep {
     pub(super) stmt: Stmt,
 }
 
-/// When a step of a batch is run.
+/// The condition under which a batch step runs.
 #[derive(Debug, PartialEq, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(super) enum Condition {
@@ -118,7 +118,7 @@ pub(super) enum Condition {
     IsAutocommit,
 }
 
-/// A value as it is sent.
+/// An SQL value in a request.
 #[derive(Debug, PartialEq)]
 pub(super) struct Given(pub(super) Value);
 
@@ -154,7 +154,7 @@ impl<'de> Deserialize<'de> for Given {
     }
 }
 
-/// 64 bits in decimal digits; from those who send it so, as a number of JSON.
+/// Parses a 64-bit integer from a decimal string or, as some drivers send it, a JSON number.
 fn integer<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i64, D::Error> {
     struct Integer;
 
@@ -162,7 +162,7 @@ fn integer<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i64, D::Error> 
         type Value = i64;
 
         fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            f.write_str("an integer of 64 bits as a string of decimal digits")
+            f.write_str("a decimal string holding an integer of at most 64 bits")
         }
 
         fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<i64, E> {
@@ -186,7 +186,7 @@ fn blob<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error>
     BASE64.decode(text).map_err(|error| D::Error::custom(format!("\"base64\": {error}")))
 }
 
-/// A value as it is answered.
+/// An SQL value in a response.
 #[derive(Debug)]
 pub(super) struct Told<'v>(pub(super) &'v Value);
 
@@ -219,39 +219,39 @@ impl Serialize for Told<'_> {
     }
 }
 
-/// JSON has no infinities, but numbers that no float can hold: read, they are infinite.
+/// JSON has no infinity, so use a number that overflows to infinity when parsed.
 fn infinity(positive: bool) -> &'static RawValue {
     let text = if positive { "1e999" } else { "-1e999" };
     serde_json::from_str(text).unwrap_or(RawValue::NULL)
 }
 
-/// An error, wherever it is told.
+/// A Hrana error.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub(super) struct Error {
-    /// For people.
+    /// Human-readable message.
     pub(super) message: String,
-    /// For programs.
+    /// Machine-readable code.
     pub(super) code: String,
 }
 
-/// The answer to a pipeline.
+/// The response to a pipeline request.
 #[derive(Debug, Serialize)]
 pub(super) struct PipelineAnswer {
-    /// To go on with the stream; `None`: it is closed.
+    /// The baton for the next request. `None` if the stream is closed.
     pub(super) baton: Option<String>,
-    /// Never set: whoever holds a baton stays where it was given.
+    /// Never set: the client keeps using the same URL.
     pub(super) base_url: Option<String>,
     pub(super) results: Vec<StreamResult>,
 }
 
-/// The first line of the answer to a cursor.
+/// The first line of a cursor response.
 #[derive(Debug, Serialize)]
 pub(super) struct CursorAnswer {
     pub(super) baton: Option<String>,
     pub(super) base_url: Option<String>,
 }
 
-/// What came of one request of a pipeline.
+/// The result of one request in a pipeline.
 #[derive(Debug, Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(super) enum StreamResult {
@@ -259,7 +259,7 @@ pub(super) enum StreamResult {
     Error { error: Error },
 }
 
-/// The answer to one request of a pipeline.
+/// The successful response to one request in a pipeline.
 #[derive(Debug, Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(super) enum StreamResponse {
@@ -273,17 +273,17 @@ pub(super) enum StreamResponse {
     GetAutocommit { is_autocommit: bool },
 }
 
-/// The answer of version 1.
+/// A Hrana 1 response.
 #[derive(Debug, Serialize)]
 pub(super) struct Answer<T> {
     pub(super) result: T,
 }
 
-/// What a statement has returned.
+/// The result of a statement.
 #[derive(Debug, Default)]
 pub(super) struct StmtResult {
     pub(super) rows: Rows,
-    /// The rows are not asked for.
+    /// The client set `want_rows` to false.
     pub(super) without_rows: bool,
 }
 
@@ -301,12 +301,12 @@ impl Serialize for StmtResult {
     }
 }
 
-/// A row as it is answered.
+/// Wraps a row for serialization.
 pub(super) fn told(row: &[Value]) -> Vec<Told<'_>> {
     row.iter().map(Told).collect()
 }
 
-/// Columns as they are answered.
+/// Wraps columns for serialization.
 pub(super) fn cols(columns: &[Column]) -> Vec<Col<'_>> {
     let named = columns.iter().map(|column| (&column.name, column.decltype.as_deref()));
     named.map(|(name, decltype)| Col { name, decltype }).collect()
@@ -319,14 +319,14 @@ pub(super) struct Col<'c> {
     decltype: Option<&'c str>,
 }
 
-/// What the steps of a batch have returned; neither for one that was passed over.
+/// The result or error of each batch step. A skipped step has neither.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct BatchResult {
     pub(super) step_results: Vec<Option<StmtResult>>,
     pub(super) step_errors: Vec<Option<Error>>,
 }
 
-/// What a statement is.
+/// The result of a `describe` request.
 #[derive(Debug, PartialEq, Serialize)]
 pub(super) struct Description {
     pub(super) params: Vec<Parameter>,
@@ -335,7 +335,7 @@ pub(super) struct Description {
     pub(super) is_readonly: bool,
 }
 
-/// A parameter; nameless if it is `?`, or not in the statement.
+/// A statement parameter. It has no name if it is `?` or an unused index.
 #[derive(Debug, PartialEq, Serialize)]
 pub(super) struct Parameter {
     pub(super) name: Option<String>,
@@ -355,12 +355,12 @@ mod tests {
     use super::*;
 
     fn given(value: serde_json::Value) -> Result<Value, String> {
-        // As text, for that is how it comes.
+        // Parse from text, as for a real request.
         serde_json::from_str::<Given>(&value.to_string()).map(|v| v.0).map_err(|e| e.to_string())
     }
 
     #[test]
-    fn a_float_is_the_number_that_was_sent_to_its_last_digit() {
+    fn floats_are_parsed_exactly() {
         for text in ["216.67000000000002", "0.9452706955539223"] {
             let sent = format!(r#"{{"type": "float", "value": {text}}}"#);
             let read = serde_json::from_str::<Given>(&sent).unwrap().0;
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn values_come_and_go_as_they_are_and_keep_their_type() {
+    fn values_round_trip_with_their_type() {
         let cases = [
             (json!({ "type": "null" }), Value::Null),
             (json!({ "type": "integer", "value": "1" }), Value::Integer(1)),
@@ -389,13 +389,13 @@ mod tests {
     }
 
     #[test]
-    fn values_are_understood_as_drivers_write_them() {
-        // JavaScript sends every number as a float, and 1 without a point.
+    fn driver_specific_encodings_are_accepted() {
+        // JavaScript sends every number as a float, and writes 1.0 as 1.
         assert_eq!(given(json!({ "type": "float", "value": 1 })), Ok(Value::Real(1.0)));
         assert_eq!(given(json!({ "type": "integer", "value": 7 })), Ok(Value::Integer(7)));
         let padded = json!({ "type": "blob", "base64": "AP8=" });
         assert_eq!(given(padded), Ok(Value::Blob(vec![0, 255])));
-        // Escapes in a string are no reason to refuse it.
+        // Strings with escapes must be accepted.
         let escaped = r#"{"type":"blob","base64":"\u002f\/8="}"#;
         let read = serde_json::from_str::<Given>(escaped).unwrap();
         assert_eq!(read, Given(Value::Blob(vec![0xff, 0xff])));
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_value_is_refused_by_what_is_wrong() {
+    fn invalid_values_give_specific_errors() {
         for (wrong, part) in [
             (json!({ "type": "integer", "value": "9223372036854775808" }), "64 bits"),
             (json!({ "type": "integer", "value": 1.5 }), "64 bits"),
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn infinities_are_numbers_that_read_as_such() {
+    fn infinity_serializes_as_overflowing_number() {
         let text = serde_json::to_string(&Told(&Value::Real(f64::NEG_INFINITY))).unwrap();
         assert_eq!(text, r#"{"type":"float","value":-1e999}"#);
         let text = serde_json::to_string(&Told(&Value::Real(f64::INFINITY))).unwrap();
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_that_are_null_or_unknown_are_as_good_as_none() {
+    fn null_and_unknown_fields_are_ignored() {
         let text = r#"{"baton": null, "requests": [
             {"type": "execute", "stmt": {"sql": "SELECT 1", "sql_id": null, "args": null,
              "named_args": [], "want_rows": null, "replication_index": null}},
@@ -438,12 +438,12 @@ mod tests {
         ]}"#;
         let read: PipelineRequest = serde_json::from_str(text).unwrap();
         assert_eq!(read.requests.len(), 4);
-        let StreamRequest::Batch { batch } = &read.requests[2] else { panic!("a batch") };
+        let StreamRequest::Batch { batch } = &read.requests[2] else { panic!("expected a batch") };
         assert_eq!(batch.steps[0].stmt.text.sql_id, Some(3));
     }
 
     #[test]
-    fn conditions_are_read_to_any_depth_that_is_sensible_and_no_deeper() {
+    fn condition_nesting_depth_is_limited() {
         let nested = |depth: usize| {
             let (open, close) = (r#"{"type":"not","cond":"#, "}");
             let inner = r#"{"type":"is_autocommit"}"#;

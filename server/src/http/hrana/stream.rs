@@ -1,4 +1,4 @@
-//! One stream: a connection to one database, as its holder sees it.
+//! A Hrana stream, which behaves like one SQLite connection to one database.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,31 +16,32 @@ use super::proto::{Error, SqlText, Stmt, StmtResult, StreamRequest, StreamRespon
 use super::text::{self, Kind, Mode};
 use super::{BODY_BYTES_MAX, batch, inside};
 
-/// How long one request of a stream is waited for.
+/// Timeout for each backend request.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
-/// SQL that a stream stores: texts, and bytes of them all. The JavaScript driver stores 30 of up to 5000
-/// UTF-16 units each.
+/// Limits on a stream's stored SQL: number of texts and total bytes. The JavaScript driver stores
+/// 30 texts of up to 5000 UTF-16 units each.
 const STORED_MAX: usize = 128;
 const STORED_BYTES_MAX: usize = 512 * 1024;
-/// Once an answer holds so much no further request of it is carried out. One result has 4 MiB at most.
+/// Once a response exceeds this size, further statements are rejected. A single result is at most 4
+/// MiB.
 pub(super) const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// A stream.
+/// The state of one stream.
 pub(super) struct Stream {
-    /// Whose it is.
+    /// The client that the stream belongs to.
     pub(super) who: Holder,
     pub(super) database: String,
-    /// The last answer: what is read later has seen it.
+    /// The newest position returned on this stream. Later reads are at least as new.
     pub(super) seen: Option<Token>,
     /// The state that SQLite would keep for this stream's connection.
     pub(super) connection: ConnectionState,
     stored: BTreeMap<i32, String>,
-    /// As `PRAGMA foreign_keys` has set it on this stream; `None`: as the database has it.
+    /// The stream's `PRAGMA foreign_keys` override. `None` uses the database's setting.
     pub(super) foreign_keys: Option<bool>,
     pub(super) inside: Inside,
-    /// The request under way, or the last one, has asked for more than to read.
+    /// The current or most recent request did more than read.
     pub(super) has_written: bool,
-    /// A `close` has been carried out.
+    /// The client has closed the stream.
     pub(super) is_closed: bool,
 }
 
@@ -59,28 +60,29 @@ impl Stream {
         }
     }
 
-    /// Whether a transaction is open on it.
+    /// Whether a transaction is open.
     pub(super) fn is_inside(&self) -> bool {
         self.inside.is_open()
     }
 
-    /// Whether more would be lost with it than its holder's place.
+    /// Whether the stream is in a write transaction, open or lost, and so must not be evicted.
     pub(super) fn may_have_written(&self) -> bool {
         matches!(self.inside, Inside::Open(_) | Inside::Lost(_))
     }
 
-    /// Whether a statement would be run by itself. Not while a transaction is lost: drivers send COMMIT and
-    /// ROLLBACK only inside of one, and its holder must be told, or have said that it is over.
+    /// Whether the next statement would autocommit. False while a transaction is lost: drivers send
+    /// `COMMIT` and `ROLLBACK` only inside a transaction, and the client must either see the error
+    /// or roll back.
     pub(super) fn is_autocommit(&self) -> bool {
         matches!(self.inside, Inside::Nothing | Inside::CommitFailed)
     }
 
-    /// Whether it stores SQL, which its holder only names.
+    /// Whether the stream has stored SQL that the client refers to by ID.
     pub(super) fn stores_sql(&self) -> bool {
         !self.stored.is_empty()
     }
 
-    /// The SQL that is meant.
+    /// Resolves inline or stored SQL text.
     fn sql<'s>(&'s self, given: &'s SqlText) -> Result<&'s str, Error> {
         let malformed = |message: String| Error::new("HRANA_PROTO_ERROR", message);
         match (&given.sql, given.sql_id) {
@@ -89,7 +91,7 @@ impl Stream {
                 Some(sql) => Ok(sql),
                 None => Err(malformed(format!("no SQL is stored under \"sql_id\" {id}"))),
             },
-            _ => Err(malformed("give either \"sql\" or \"sql_id\"".to_owned())),
+            _ => Err(malformed("specify exactly one of \"sql\" and \"sql_id\"".to_owned())),
         }
     }
 
@@ -103,8 +105,8 @@ impl Stream {
             return Err(Error::new(
                 "SQL_STORE_TOO_LARGE",
                 format!(
-                    "a stream stores {STORED_MAX} texts and {STORED_BYTES_MAX} bytes of SQL: send this \
-                     one with each request"
+                    "stored SQL limit exceeded ({STORED_MAX} texts and {STORED_BYTES_MAX} bytes \
+                     per stream); send this SQL inline instead"
                 ),
             ));
         }
@@ -112,7 +114,8 @@ impl Stream {
         Ok(())
     }
 
-    /// The statement that is meant, with its values.
+    /// Builds a statement with its arguments, checking that it is a single statement within the
+    /// size limit.
     fn statement(&self, stmt: Stmt) -> Result<Statement, Error> {
         let sql = self.sql(&stmt.text)?.to_owned();
         let args: Vec<Value> = stmt.args.unwrap_or_default().into_iter().map(|v| v.0).collect();
@@ -123,7 +126,7 @@ impl Stream {
             1 => {}
             0 => return Err(no_statement()),
             _ => {
-                let message = "there is a second statement after the first: send one at a time";
+                let message = "the SQL text contains a second statement; send one at a time";
                 return Err(Error::new("SQL_MANY_STATEMENTS", message));
             }
         }
@@ -136,18 +139,18 @@ impl Stream {
 }
 
 pub(super) fn no_statement() -> Error {
-    Error::new("SQL_NO_STATEMENT", "there is no SQL statement in the text")
+    Error::new("SQL_NO_STATEMENT", "the text contains no SQL statement")
 }
 
 pub(super) fn too_big(bytes: usize) -> Error {
     let message = format!(
-        "{bytes} bytes of SQL and values; what is done together may have {SQL_BYTES_MAX}: split it. \
-         Nothing of it was done"
+        "request has {bytes} bytes of SQL and arguments, but the limit is {SQL_BYTES_MAX}; split \
+         it. No changes were made"
     );
     Error::new("SQLITE_TOOBIG", message)
 }
 
-/// Bytes of a statement and its values.
+/// Approximate size of a statement and its arguments in bytes.
 pub(super) fn size(statement: &Statement) -> usize {
     let named = statement.named.iter().map(|(name, value)| name.len() + value_size(value));
     let values = statement.args.iter().map(value_size).chain(named);
@@ -162,15 +165,15 @@ fn value_size(value: &Value) -> usize {
     }
 }
 
-/// What one HTTP request does on a stream.
+/// Executes one HTTP request on a stream.
 pub(super) struct Run<'r> {
     pub(super) backend: &'r Backend,
     pub(super) stream: &'r mut Stream,
-    /// Who asks: the stream's holder, perhaps by another token than before.
+    /// The stream's holder, with the credentials of this request.
     pub(super) who: &'r Holder,
-    /// Bytes of the answer until now, about.
+    /// Approximate size of the response so far, in bytes.
     spent: usize,
-    /// Bytes of the SQL that the request has named until now.
+    /// Total size of the SQL referenced by the request so far, in bytes.
     named: usize,
 }
 
@@ -179,36 +182,36 @@ impl<'r> Run<'r> {
         Self { backend, stream, who, spent: 0, named: 0 }
     }
 
-    /// Whether whoever asks has the right to write, at this moment.
+    /// Whether the client currently has permission to write.
     pub(super) fn may_write(&self) -> bool {
         self.who.may(Need::Write, self.backend)
     }
 
-    /// The SQL that is meant. A stored text counts each time that it is named: a request of a few bytes a
-    /// statement is not to cost more than one that has them all written out.
+    /// Resolves SQL text and counts it against the request's size limit. Stored SQL counts on every
+    /// use, so that a small request cannot cause more work than one with the SQL inline.
     ///
     /// # Errors
-    /// There is none, or it is too much for one request; before anything is done with the text.
+    /// The text does not exist or exceeds the limit. This is checked before the text is processed.
     pub(super) fn sql<'s>(&'s mut self, given: &'s SqlText) -> Result<&'s str, Error> {
         let sql = self.stream.sql(given)?;
         self.named = self.named.saturating_add(sql.len());
         if self.named > BODY_BYTES_MAX {
             let message = format!(
-                "the request has named more than {BODY_BYTES_MAX} bytes of SQL, with each stored text as \
-                 often as it is named: send this in another one. Nothing of it was done"
+                "request references more than {BODY_BYTES_MAX} bytes of SQL, counting each use of \
+                 stored SQL; this statement was not executed. Send it in another request"
             );
             return Err(Error::new("SQLITE_TOOBIG", message));
         }
         Ok(sql)
     }
 
-    /// The statement that is meant, with its values, if there is one and no more.
+    /// Resolves and validates a single statement with its arguments.
     pub(super) fn ready(&mut self, stmt: Stmt) -> Result<Statement, Error> {
         self.sql(&stmt.text)?;
         self.stream.statement(stmt)
     }
 
-    /// Carries out one request of a pipeline.
+    /// Executes one request of a pipeline.
     pub(super) async fn request(
         &mut self,
         request: StreamRequest,
@@ -253,7 +256,7 @@ impl<'r> Run<'r> {
         }
     }
 
-    /// One statement.
+    /// Executes one statement.
     pub(super) async fn execute(&mut self, stmt: Stmt) -> Result<StmtResult, Error> {
         let without_rows = stmt.want_rows == Some(false);
         let statement = self.ready(stmt)?;
@@ -261,8 +264,8 @@ impl<'r> Run<'r> {
         Ok(StmtResult { rows, without_rows })
     }
 
-    /// A script: each statement by itself, until one fails. What was done before that stays, outside of a
-    /// transaction; so it is with libSQL's own server. A transaction that the script begins is one.
+    /// Executes a script statement by statement, stopping at the first error. As in sqld, earlier
+    /// statements stay committed unless the script began a transaction.
     async fn sequence(&mut self, given: &SqlText) -> Result<(), Error> {
         let script = self.sql(given)?.to_owned();
         for statement in text::statements(&script) {
@@ -274,7 +277,7 @@ impl<'r> Run<'r> {
         Ok(())
     }
 
-    /// Runs one statement, by what it is and where the stream is.
+    /// Dispatches a statement according to its kind and the transaction state.
     pub(super) async fn statement(&mut self, statement: Statement) -> Result<Rows, Error> {
         let kind = text::kind(&statement.sql);
         if !matches!(kind, Kind::Commit | Kind::Rollback) {
@@ -296,7 +299,7 @@ impl<'r> Run<'r> {
             Kind::Commit => self.commit().await.map(|()| Rows::default()),
             Kind::Rollback => self.rollback().await.map(|()| Rows::default()),
             Kind::ForeignKeys(Some(on)) => {
-                // As in SQLite, nothing happens inside of a transaction.
+                // As in SQLite, the pragma has no effect inside a transaction.
                 if !self.stream.is_inside() {
                     self.stream.foreign_keys = Some(on);
                 }
@@ -314,7 +317,7 @@ impl<'r> Run<'r> {
         }
     }
 
-    /// One statement outside of a transaction, or in one that only reads.
+    /// Runs a statement in autocommit mode or in a read-only transaction.
     async fn alone(&mut self, statement: Statement, kind: Kind) -> Result<Rows, Error> {
         let only_reads = matches!(self.stream.inside, Inside::ReadOnly(_));
         if let Kind::Write = kind {
@@ -328,7 +331,8 @@ impl<'r> Run<'r> {
             _ => None,
         };
         match (self.done(vec![statement], false).await, again) {
-            // Or the copy here lags, and lacks a column that is new.
+            // Retry at the owner if the statement writes after all, or if the local copy may lag
+            // and lack a new column.
             (Err(error), Some(statement))
                 if is_read_only(&error) || is_unknown(&error) && self.may_write() =>
             {
@@ -359,7 +363,7 @@ impl<'r> Run<'r> {
         if self.may_write() { Ok(()) } else { Err(Error::may_not_write(self.who.name())) }
     }
 
-    /// A transaction begins.
+    /// Runs `BEGIN`.
     async fn begin(&mut self, mode: Mode) -> Result<(), Error> {
         if self.stream.is_inside() {
             return Err(Error::new(
@@ -368,20 +372,21 @@ impl<'r> Run<'r> {
             ));
         }
         match mode {
-            // Whoever may only read needs no more.
+            // A reader needs only a snapshot.
             Mode::Deferred if !self.may_write() => self.stream.inside = Inside::ReadOnly(None),
             Mode::ReadOnly => self.stream.inside = Inside::ReadOnly(None),
             Mode::Deferred | Mode::Immediate => {
                 self.check_right()?;
                 match self.open().await {
-                    // A cluster says only now who may only read.
+                    // A proxy learns only now that the client is a reader.
                     Err(Undone::Denied(_)) if mode == Mode::Deferred => {
                         self.stream.inside = Inside::ReadOnly(None);
                     }
                     opened => opened.map_err(|error| self.told(&error))?,
                 }
                 if let Err(error) = self.turn_foreign_keys().await {
-                    // For whoever asked there is none: what comes next must not run in it.
+                    // The client sees `BEGIN` fail, so its next statements must not run in this
+                    // transaction.
                     self.abandon().await;
                     return Err(error);
                 }
@@ -390,7 +395,7 @@ impl<'r> Run<'r> {
         Ok(())
     }
 
-    /// Whether there is room for one more result in the answer.
+    /// Fails if the response has reached its size limit.
     pub(super) fn has_room(&self) -> Result<(), Error> {
         if self.spent <= ANSWER_BYTES_MAX {
             return Ok(());
@@ -398,8 +403,8 @@ impl<'r> Run<'r> {
         Err(Error::new(
             "RESPONSE_TOO_LARGE",
             format!(
-                "the results before this have {ANSWER_BYTES_MAX} bytes already: nothing of this was \
-                 done. Send it by itself"
+                "response already exceeds {ANSWER_BYTES_MAX} bytes; this statement was not \
+                 executed. Send it in another request"
             ),
         ))
     }
@@ -414,14 +419,15 @@ pub(super) fn is_read_only(error: &Undone) -> bool {
     matches!(error, Undone::Shard(ShardError::Sql(error)) if error.kind == SqlErrorKind::ReadOnly)
 }
 
-/// Whether SQLite did not understand the statement.
+/// Whether SQLite could not prepare the statement, for example because of an unknown table or
+/// column.
 pub(super) fn is_unknown(error: &Undone) -> bool {
     matches!(error, Undone::Shard(ShardError::Sql(error)) if error.kind == SqlErrorKind::Statement)
 }
 
-/// A statement that writes, in a transaction that only reads.
+/// The error for a write in a read-only transaction.
 pub(super) fn read_only() -> Error {
-    let message = "the transaction was begun READONLY. Nothing of the statement was done";
+    let message = "cannot write in a READONLY transaction; no changes were made";
     Error::new("SQLITE_READONLY", message)
 }
 
@@ -451,7 +457,7 @@ mod tests {
     use super::super::super::proxy::Proxy;
     use super::*;
 
-    /// Nobody is there.
+    /// A backend with no reachable server.
     fn backend() -> Backend {
         let options = Options::new(vec![("127.0.0.1".to_owned(), 1)]);
         let proxy = Proxy::new(options, None, watch::channel(false).1).unwrap();
@@ -467,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_sql_is_found_by_its_number_until_it_is_closed() {
+    fn stored_sql_is_available_until_closed() {
         let mut stream = stream();
         stream.store(1, "SELECT 1".to_owned()).unwrap();
         assert_eq!(stream.sql(&by_id(1)).unwrap(), "SELECT 1");
@@ -480,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_stores_so_much_and_no_more() {
+    fn stored_sql_is_limited() {
         let mut stream = stream();
         let large = "x".repeat(STORED_BYTES_MAX / 2);
         stream.store(1, large.clone()).unwrap();
@@ -494,10 +500,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_names_so_much_stored_sql_and_no_more_however_short_it_is() {
+    async fn each_use_of_stored_sql_counts_against_request_limit() {
         let (backend, mut stream, who) = (backend(), stream(), Who::admin().into());
         let long = "x".repeat(STORED_BYTES_MAX / 2 - 100);
-        // To know that there is nothing to run all of it has to be read.
+        // The whole text must be scanned to find that it has no statement.
         stream.store(1, format!("-- {long}")).unwrap();
         stream.store(2, format!("SELECT 1 -- {long}")).unwrap();
         for (what, first) in
@@ -516,18 +522,18 @@ mod tests {
             }
             assert_eq!((codes[0].as_str(), codes[39].as_str()), (first, "SQLITE_TOOBIG"), "{what}");
         }
-        // None of these is run.
+        // The condition is false, so none of these steps runs.
         let never = json!({ "type": "not", "cond": { "type": "is_autocommit" } });
         let step = json!({ "condition": never, "stmt": { "sql_id": 2 } });
         let batch = |count: usize| serde_json::from_value(json!({ "steps": vec![&step; count] }));
         let mut run = Run::new(&backend, &mut stream, &who);
         assert_eq!(batch::run(&mut run, batch(20).unwrap()).await.unwrap().len(), 20);
         let error = batch::run(&mut run, batch(20).unwrap()).await.unwrap_err();
-        assert_eq!(error.code, "SQLITE_TOOBIG", "what the request named before counts");
+        assert_eq!(error.code, "SQLITE_TOOBIG", "earlier references in the request also count");
     }
 
     #[tokio::test]
-    async fn a_transaction_is_ended_also_where_nothing_more_has_room_in_the_answer() {
+    async fn commit_and_rollback_work_when_response_is_full() {
         let (backend, who) = (backend(), Who::admin().into());
         for end in ["COMMIT", "ROLLBACK"] {
             let mut stream = stream();
@@ -542,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_larger_than_can_be_sent_to_the_owner_is_refused_before_anything_is_done() {
+    fn oversized_statement_is_rejected_before_execution() {
         let stream = stream();
         let stmt = |sql: String, base64: String| -> Stmt {
             let args = serde_json::json!([{ "type": "blob", "base64": base64 }]);

@@ -1,16 +1,18 @@
-//! The streams between two requests, and the batons by which their holders come back to them.
+//! Stores streams between requests and issues the batons with which clients resume them.
 //!
-//! A baton names its node, its stream and its turn in it, under a key that only this process has. It is
-//! good for one request: the answer has the next one. A node is asked for its own streams only; one
-//! that meets a baton of another node says whose it is, so that a driver behind a balancer finds out
-//! what is wrong. (Nothing is passed on, and `base_url` is never set: the address that a client can reach
-//! is not the server's to know.)
+//! A baton holds the node ID, the stream ID and a sequence number, authenticated with a per-process
+//! key. It is valid for one request, whose response carries the next baton. Streams are local to a
+//! node. An error for another node's baton names that node, which helps to diagnose a load balancer
+//! without sticky sessions. Requests are never forwarded and `base_url` is never set, because the
+//! server cannot know which address the client can reach.
 //!
-//! Drivers keep a baton for as long as their connection lasts, and give one again whose answer they have never had, or
-//! whose stream is gone. So it also says what its stream held. Unless that was stored SQL, a new one takes its place,
-//! which reads no older state, and has foreign keys as they were. If there was a transaction, its holder is told that
-//! he must end it: some drivers never come out of one whose stream is refused. Nobody needs a key for that: with no
-//! baton at all they would get as much.
+//! Drivers keep a baton for the life of their connection, and resend it after a missed response or
+//! after its stream has expired. A baton therefore also summarizes its stream's state. Unless the
+//! stream had stored SQL, a replacement stream is created with the same read position and
+//! `foreign_keys` setting. If a transaction was open, statements on the replacement fail until the
+//! client ends it; rejecting the request instead would leave some drivers in the transaction
+//! forever. Replacement does not require an authentic baton, because it grants no more than a new
+//! stream does.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,42 +32,44 @@ use super::inside::Inside;
 use super::problem::Refusal;
 use super::stream::Stream;
 
-/// How many streams a node keeps between requests. One more takes the place of the one that has been idle longest, if
-/// there is one outside of a transaction. Requests under way have theirs besides.
+/// Maximum number of idle streams. At the limit, the longest-idle stream that is not in a write
+/// transaction is evicted. Streams in use by a request do not count.
 pub(super) const STREAMS_MAX: usize = 1024;
-/// A request that comes again within so long is taken for the same one, sent twice by somebody in between.
+/// An identical request within this window is treated as a duplicate sent by an intermediary.
 const REPEATED: Duration = Duration::from_secs(5);
-/// How long a stream is kept for its holder: outside of a transaction, and inside of one, which holds
-/// up others.
+/// Idle timeouts of a stream. The one inside a transaction is shorter, because a transaction blocks
+/// other writers.
 pub(super) const IDLE_MAX: Duration = Duration::from_secs(120);
 pub(super) const IDLE_MAX_INSIDE: Duration = Duration::from_secs(10);
 
-/// Bytes of a baton: node, stream, turn, what it held, what it had seen, and the hash of these under the key.
+/// Size of a baton's payload: node, stream, sequence number, state flags, read position and change
+/// counters. A keyed hash follows it.
 const SAID: usize = 16 + 16 + 8 + 1 + (16 + 8 + 8 + 8) + COUNTER_BYTES;
 /// The size of the change counters in a baton. Batons of earlier releases lack them.
 const COUNTER_BYTES: usize = 3 * 8;
 const BYTES: usize = SAID + 32;
 
-/// All streams of a node.
+/// All streams of a node or proxy.
 pub(in crate::http) struct Streams {
     key: [u8; 32],
     slots: Mutex<BTreeMap<u128, Slot>>,
 }
 
 enum Slot {
-    /// Some request has it: what was asked by a baton, and which one will be good.
+    /// Leased to a request. `asked` is the hash of that request, and `turn` the sequence number of
+    /// the next baton.
     Taken { asked: Option<Hash>, turn: u64 },
     Idle {
         stream: Box<Stream>,
-        /// What was asked last by a baton.
+        /// Hash of the last request that used a baton.
         asked: Option<Hash>,
-        /// Which baton is good.
+        /// Sequence number of the valid baton.
         turn: u64,
         since: Instant,
     },
 }
 
-/// A stream that one request has. Dropped, the stream is closed.
+/// Exclusive access to a stream for one request. Dropping it closes the stream.
 pub(super) struct Lease<'s> {
     streams: &'s Streams,
     id: u128,
@@ -74,7 +78,7 @@ pub(super) struct Lease<'s> {
     stream: Option<Box<Stream>>,
 }
 
-/// What a baton says.
+/// The decoded contents of a baton.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Baton {
     node: NodeId,
@@ -84,25 +88,25 @@ struct Baton {
     connection: ConnectionState,
 }
 
-/// What a stream held when its baton was given.
+/// A summary of a stream's state when its baton was issued.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Held {
-    /// Stored SQL: no other can take its place.
+    /// The stream had stored SQL and cannot be replaced.
     Texts,
-    /// What a new one can be given.
+    /// State that can be restored in a replacement stream.
     Little {
         seen: Option<Token>,
         foreign_keys: Option<bool>,
-        /// It was in a transaction.
+        /// A transaction was open.
         inside: bool,
     },
 }
 
 impl Streams {
-    /// None yet.
+    /// Creates an empty registry with a random key.
     ///
     /// # Errors
-    /// The operating system gives no randomness.
+    /// The OS random number generator failed.
     pub(in crate::http) fn new() -> io::Result<Self> {
         let mut key = [0; 32];
         getrandom::fill(&mut key).map_err(io::Error::other)?;
@@ -113,12 +117,12 @@ impl Streams {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A place for a new stream.
+    /// Registers and leases a new stream.
     pub(super) fn open(&self, stream: Stream) -> Result<Lease<'_>, Refusal> {
         let mut random = [0; 16];
         if getrandom::fill(&mut random).is_err() {
             let code = StatusCode::SERVICE_UNAVAILABLE;
-            return Err(Refusal::new(code, "UNAVAILABLE", "the system gives no randomness"));
+            return Err(Refusal::new(code, "UNAVAILABLE", "the OS random number generator failed"));
         }
         let id = u128::from_le_bytes(random);
         let mut slots = self.slots();
@@ -129,8 +133,8 @@ impl Streams {
         Ok(Lease { streams: self, id, turn: 0, asked: None, stream: Some(Box::new(stream)) })
     }
 
-    /// The stream of a baton, for `who` at `database`, or one that does as well. `asked`: the request; `name`: how a
-    /// node is called.
+    /// Leases the stream of a baton, or a replacement for it. `asked` is the hash of the request
+    /// body, and `name` formats a node ID for error messages.
     pub(super) fn take(
         &self,
         (baton, asked): (&str, Hash),
@@ -171,25 +175,27 @@ impl Streams {
                 if !stream.who.is(who) || stream.database != database =>
             {
                 return Err(invalid(
-                    "this baton was given to somebody else, or at another database",
+                    "this baton was issued to another user or for another database",
                 ));
             }
             Some(Slot::Idle { turn: expected, .. }) if *expected == turn => {}
             Some(slot) => {
                 let (next, is_other) = match slot {
-                    // Whoever sends what is being done once more may be a proxy in between.
+                    // An identical request may be a retry by an intermediate proxy.
                     Slot::Taken { asked: last, turn } => (*turn, *last != asked),
                     Slot::Idle { stream, asked: last, turn, since } => {
                         let is_late = since.elapsed() >= REPEATED;
                         (*turn, *last != asked || !stream.has_written || is_late)
                     }
                 };
-                // By an older one he has had answers since.
+                // Only the previous baton qualifies. With an older one, the client has received
+                // responses since.
                 let is_last = turn.wrapping_add(1) == next;
                 if held == Held::Texts || !is_last || !is_other {
                     return Err(reused());
                 }
-                // Whoever has not had the answer does not know of what is on it now.
+                // The client missed the response and does not know the stream's state, so discard
+                // the stream.
                 let is_idle = matches!(slot, Slot::Idle { .. });
                 let left = if is_idle { slots.remove(&id) } else { None };
                 drop(slots);
@@ -206,7 +212,7 @@ impl Streams {
         Ok(Lease { streams: self, id, turn, asked, stream: Some(stream) })
     }
 
-    /// Closes the streams that have been idle for too long. Whether any are left.
+    /// Closes expired streams and returns whether any streams remain.
     pub(super) fn sweep(&self, now: Instant) -> bool {
         let over = |slot: &Slot| match slot {
             Slot::Taken { .. } => false,
@@ -222,7 +228,7 @@ impl Streams {
         any
     }
 
-    /// Whether there are none.
+    /// Whether there are no streams.
     pub(super) fn is_empty(&self) -> bool {
         self.slots().is_empty()
     }
@@ -233,9 +239,9 @@ impl Streams {
         BASE64.encode([said.as_slice(), hash.as_bytes()].concat())
     }
 
-    /// What a baton says, and whether this process has written it.
+    /// Decodes a baton and returns whether this process issued it.
     fn read(&self, text: &str) -> Result<(Baton, bool), Refusal> {
-        // Longer ones are not even decoded.
+        // Reject oversized input without decoding it.
         let bytes = Some(text).filter(|text| text.len() <= 2 * BYTES);
         let bytes = bytes.and_then(|text| BASE64.decode(text).ok()).unwrap_or_default();
         let read = || {
@@ -247,7 +253,7 @@ impl Streams {
             let is_ours = blake3::keyed_hash(&self.key, said) == blake3::Hash::from(*hash);
             Some((Baton::of(said)?, is_ours))
         };
-        read().ok_or_else(|| invalid("this is no baton: give one as an answer has it"))
+        read().ok_or_else(|| invalid("malformed baton: send the baton from the previous response"))
     }
 }
 
@@ -281,7 +287,7 @@ impl Baton {
         said
     }
 
-    /// `None`: nobody has written that.
+    /// Decodes a payload. Returns `None` if it is invalid.
     fn of(said: &[u8]) -> Option<Self> {
         let mut rest = said;
         let node = NodeId(u128::from_le_bytes(next(&mut rest)?));
@@ -324,11 +330,11 @@ fn next<const BYTES: usize>(rest: &mut &[u8]) -> Option<[u8; BYTES]> {
 
 impl Lease<'_> {
     pub(super) fn stream(&mut self) -> &mut Stream {
-        // There until the lease is given back.
-        self.stream.as_mut().unwrap_or_else(|| unreachable!("a lease has its stream"))
+        // Only `keep`, which consumes the lease, takes the stream out.
+        self.stream.as_mut().unwrap_or_else(|| unreachable!("a lease always holds its stream"))
     }
 
-    /// Keeps the stream for its holder, and says by which baton it is found.
+    /// Stores the stream as idle and returns its next baton.
     pub(super) fn keep(mut self, node: NodeId) -> String {
         let stream = self.stream();
         let held = match stream.stores_sql() {
@@ -363,8 +369,8 @@ fn is_over(stream: &Stream, since: Instant, now: Instant) -> bool {
     now.saturating_duration_since(since) >= limit
 }
 
-/// Ends the stream that has been idle longest, before any in a transaction; of those only one that reads. It is
-/// to be dropped when nothing is locked.
+/// At the limit, evicts the longest-idle stream, preferring streams outside a transaction and never
+/// one in a write transaction. The caller must drop the result after releasing the lock.
 fn make_room(slots: &mut BTreeMap<u128, Slot>) -> Result<Option<Slot>, Refusal> {
     let kept = slots.values().filter(|slot| matches!(slot, Slot::Idle { .. })).count();
     if kept < STREAMS_MAX {
@@ -381,7 +387,10 @@ fn make_room(slots: &mut BTreeMap<u128, Slot>) -> Result<Option<Slot>, Refusal> 
         None => Err(Refusal::new(
             StatusCode::TOO_MANY_REQUESTS,
             "BUSY",
-            format!("{STREAMS_MAX} transactions are open on this node: try again, or ask another"),
+            format!(
+                "too many open transactions on this node (limit {STREAMS_MAX}); retry later or \
+                 use another node"
+            ),
         )),
     }
 }
@@ -391,15 +400,16 @@ fn invalid(message: &str) -> Refusal {
 }
 
 fn reused() -> Refusal {
-    let message = "this baton was used before: the answer to that request has the next one, and must be awaited. \
-                   What came of that request is not told again: if it was to commit, look";
+    let message = "this baton was already used; wait for the previous response, which carries the next \
+         baton. That response is not repeated, so if the request was a commit, check whether it \
+         was applied";
     Refusal::new(StatusCode::BAD_REQUEST, "BATON_REUSED", message)
 }
 
 fn elsewhere(node: &str) -> Refusal {
     invalid(&format!(
-        "the stream of this baton is not here: it says that it is of the node '{node}', since the last start \
-         of that. Streams live where they were opened: send their requests there, or begin anew"
+        "this baton belongs to node '{node}' or to an earlier process on it. Streams are local to \
+         the process that opened them: send the request there, or open a new stream"
     ))
 }
 
@@ -408,8 +418,8 @@ fn expired() -> Refusal {
         StatusCode::GONE,
         "STREAM_EXPIRED",
         format!(
-            "the stream has been closed, or was idle for too long ({} s, in a transaction {} s). What \
-             was done in a transaction that was not committed is undone",
+            "the stream was closed or was idle for too long (limit {} s, or {} s in a \
+             transaction); any uncommitted transaction was rolled back",
             IDLE_MAX.as_secs(),
             IDLE_MAX_INSIDE.as_secs()
         ),
@@ -440,12 +450,12 @@ mod tests {
         }
     }
 
-    /// A request, none as another.
+    /// A distinct request hash for each `number`.
     fn asked(number: u64) -> Hash {
         blake3::hash(&number.to_le_bytes())
     }
 
-    /// Asks something that nobody has asked before.
+    /// Leases with a request hash that has not been used before.
     fn take<'s>(streams: &'s Streams, baton: &str) -> Result<Lease<'s>, Refusal> {
         static NUMBER: AtomicU64 = AtomicU64::new(1);
         take_for(streams, baton, NUMBER.fetch_add(1, Ordering::Relaxed))
@@ -456,14 +466,14 @@ mod tests {
         streams.take(given, &Who::admin().into(), "demo", |node| format!("n{}", node.0))
     }
 
-    /// One that holds what no other can be given.
+    /// A stream with stored SQL, which cannot be replaced.
     fn with_texts(streams: &Streams) -> Lease<'_> {
         let mut lease = streams.open(stream()).unwrap();
         lease.stream().store_something();
         lease
     }
 
-    /// What the holder of a transaction is told of it.
+    /// The error code of the stream's orphaned transaction, or "nothing".
     fn told(lease: &mut Lease<'_>) -> String {
         match &lease.stream().inside {
             Inside::Elsewhere(error) => error.code.clone(),
@@ -472,20 +482,20 @@ mod tests {
     }
 
     #[test]
-    fn a_baton_is_good_once_and_its_answer_has_the_next() {
+    fn baton_is_single_use() {
         let streams = streams();
         let first = with_texts(&streams).keep(ME);
         let second = take(&streams, &first).unwrap().keep(ME);
         assert_ne!(first, second);
         assert_eq!(code(take(&streams, &first)), "BATON_REUSED");
         let held = take(&streams, &second).unwrap();
-        assert_eq!(code(take(&streams, &second)), "BATON_REUSED", "while somebody has it");
+        assert_eq!(code(take(&streams, &second)), "BATON_REUSED", "while the stream is leased");
         drop(held);
         assert_eq!(code(take(&streams, &second)), "STREAM_EXPIRED", "closed");
     }
 
     #[test]
-    fn a_baton_is_of_its_holder_and_its_database_alone() {
+    fn baton_is_bound_to_holder_and_database() {
         let streams = streams();
         let baton = streams.open(stream()).unwrap().keep(ME);
         let name = |node: NodeId| node.short();
@@ -497,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn no_bit_of_a_baton_can_be_changed_and_one_of_another_node_says_whose_it_is() {
+    fn batons_cannot_be_forged_and_foreign_baton_names_its_node() {
         let streams = streams();
         let bare = streams.open(stream()).unwrap().keep(ME);
         let held = with_texts(&streams).keep(ME);
@@ -509,7 +519,7 @@ mod tests {
                 forged[at / 8] ^= 1 << (at % 8);
                 match take(&streams, &BASE64.encode(forged)) {
                     Err(refusal) => assert_eq!(refusal.code(), "BATON_INVALID", "bit {at}"),
-                    // Whoever says that there was nothing gets what whoever has no baton gets.
+                    // A forged baton that claims no stored SQL only yields a new stream.
                     Ok(mut lease) => {
                         assert!(baton == &bare || at / 8 == 40, "bit {at}");
                         assert!(!ids.contains(&lease.id) && !lease.stream().stores_sql());
@@ -522,11 +532,11 @@ mod tests {
         }
         let elsewhere = Streams::new().unwrap();
         let refusal = take(&elsewhere, &held).err().unwrap();
-        assert!(refusal.message().contains("of the node 'n77'"), "{refusal:?}");
+        assert!(refusal.message().contains("belongs to node 'n77'"), "{refusal:?}");
     }
 
     #[test]
-    fn streams_that_are_idle_for_too_long_are_closed() {
+    fn idle_streams_expire() {
         let streams = streams();
         let baton = streams.open(stream()).unwrap().keep(ME);
         let now = Instant::now();
@@ -546,32 +556,36 @@ mod tests {
         assert_eq!(lease.stream().foreign_keys, Some(false));
     }
 
-    /// A driver whose request was cut short, or broken off, has no other baton than the one it has used.
+    /// A driver whose request was interrupted has only the baton that it has already used.
     #[test]
-    fn whoever_has_not_had_an_answer_goes_on_with_the_baton_that_he_has() {
+    fn previous_baton_is_accepted_after_missed_response() {
         let streams = streams();
         let first = streams.open(stream()).unwrap().keep(ME);
         let mut lease = take(&streams, &first).unwrap();
         assert_eq!(
             told(&mut take(&streams, &first).unwrap()),
             "nothing",
-            "while that is under way"
+            "while the first request is in flight"
         );
         lease.stream().go_inside();
         let second = lease.keep(ME);
         assert_eq!(told(&mut take(&streams, &first).unwrap()), "nothing");
-        assert!(streams.is_empty(), "of what was begun there nobody knows");
-        // Sent twice by somebody in between, a write is not done twice, and what goes on is left alone.
+        assert!(streams.is_empty(), "the stream with the unacknowledged transaction is discarded");
+        // A write duplicated by an intermediary is rejected and leaves the stream intact.
         let first = streams.open(stream()).unwrap().keep(ME);
         let mut lease = take_for(&streams, &first, 0).unwrap();
-        assert_eq!(code(take_for(&streams, &first, 0)), "BATON_REUSED", "while it is done");
+        assert_eq!(
+            code(take_for(&streams, &first, 0)),
+            "BATON_REUSED",
+            "while the write is in flight"
+        );
         lease.stream().has_written = true;
         let next = lease.keep(ME);
         assert_eq!(code(take_for(&streams, &first, 0)), "BATON_REUSED");
         let after = take(&streams, &next).unwrap().keep(ME);
         assert_eq!(code(take(&streams, &first)), "BATON_REUSED", "late");
         drop(take(&streams, &after).unwrap());
-        // In a transaction he must hear that something is wrong.
+        // A client in a transaction must get an error.
         let mut lease = take(&streams, &second).unwrap();
         assert_eq!(told(&mut lease), "STREAM_EXPIRED");
         lease.keep(ME);
@@ -579,7 +593,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_that_has_only_read_goes_on_after_it_was_idle_or_its_node_restarted() {
+    fn read_only_stream_survives_expiry_and_restart() {
         let streams = streams();
         let at = Position { index: Index(9), term: Term(2) };
         let seen = Token { database: DatabaseId(7), log: LogId(3), at };
@@ -590,10 +604,10 @@ mod tests {
             assert!(!streams.sweep(Instant::now() + IDLE_MAX));
             let restarted = self::streams();
             for streams in [&streams, &restarted] {
-                // Drivers give the same one again, whatever came of it before.
+                // Drivers resend the same baton regardless of the previous result.
                 for _ in 0..2 {
                     let mut lease = take(streams, &baton).unwrap();
-                    assert_eq!(lease.stream().seen, seen, "it reads nothing older");
+                    assert_eq!(lease.stream().seen, seen, "the read position is preserved");
                     assert!(lease.stream().is_autocommit());
                 }
             }
@@ -601,14 +615,18 @@ mod tests {
     }
 
     #[test]
-    fn a_node_has_so_many_streams_and_makes_room_only_where_nothing_is_lost() {
+    fn eviction_never_discards_a_write_transaction() {
         let streams = streams();
         let first = with_texts(&streams).keep(ME);
         let others: Vec<String> =
             (1..STREAMS_MAX).map(|_| streams.open(stream()).unwrap().keep(ME)).collect();
         assert_eq!(streams.slots().len(), STREAMS_MAX);
         drop(streams.open(stream()).unwrap());
-        assert_eq!(code(take(&streams, &first)), "STREAM_EXPIRED", "idle longest");
+        assert_eq!(
+            code(take(&streams, &first)),
+            "STREAM_EXPIRED",
+            "the longest-idle stream is evicted"
+        );
         let mut reads = streams.open(stream()).unwrap();
         reads.stream().go_inside();
         let reads = reads.keep(ME);
@@ -619,7 +637,11 @@ mod tests {
         }
         assert_eq!(streams.slots().len(), STREAMS_MAX);
         let mut last = streams.open(stream()).unwrap();
-        assert_eq!(told(&mut take(&streams, &reads).unwrap()), "STREAM_EXPIRED", "it only reads");
+        assert_eq!(
+            told(&mut take(&streams, &reads).unwrap()),
+            "STREAM_EXPIRED",
+            "a read-only transaction can be evicted"
+        );
         last.stream().lose();
         last.keep(ME);
         assert_eq!(code(streams.open(stream())), "BUSY");

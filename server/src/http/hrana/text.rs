@@ -1,13 +1,12 @@
-//! SQL as text: where one statement ends and the next begins, and what a statement is by its first
-//! words.
+//! Classifies SQL statements by their first keywords.
 //!
-//! What a statement does is SQLite's to say. Here it is only found out who has to be asked: a statement
-//! that begins as a read is tried as one, and what begins or ends a transaction concerns the stream.
+//! The result is used only for routing; SQLite decides what a statement really does. A statement
+//! that looks like a read is tried as one, and transaction control is handled by the stream.
 
 pub(super) use quorate_io::engine::text::statements;
 use quorate_io::engine::text::{Token, Tokens};
 
-/// What a statement is, by how it begins.
+/// The kind of a statement, judged by its first keywords.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
     /// `BEGIN`.
@@ -16,26 +15,27 @@ pub(super) enum Kind {
     Commit,
     /// `ROLLBACK`, not to a savepoint.
     Rollback,
-    /// `PRAGMA foreign_keys`, which is state of the stream: asked for, or set.
+    /// `PRAGMA foreign_keys`, which is per-stream state. Holds the new value, or `None` for a
+    /// query.
     ForeignKeys(Option<bool>),
-    /// It begins as what only reads; `may_write`: and may write all the same.
+    /// Looks like a read. `may_write` is set for `WITH` and `PRAGMA`, which can also write.
     Read { may_write: bool },
-    /// All else.
+    /// Any other statement.
     Write,
 }
 
-/// What a transaction that begins is going to do.
+/// The mode of a `BEGIN` statement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Mode {
-    /// Nobody knows.
+    /// The transaction may or may not write.
     Deferred,
-    /// It writes.
+    /// The transaction will write.
     Immediate,
-    /// It only reads.
+    /// The transaction only reads.
     ReadOnly,
 }
 
-/// What a statement is.
+/// Classifies a statement.
 pub(super) fn kind(statement: &str) -> Kind {
     let mut tokens = Tokens(statement).filter(|token| *token != Token::Space);
     let mut words: Vec<String> = Vec::new();
@@ -43,7 +43,7 @@ pub(super) fn kind(statement: &str) -> Kind {
     for token in tokens.by_ref().take(4) {
         match token {
             Token::Word(word) if words_only => words.push(word.to_ascii_lowercase()),
-            // Before the first word, as SQLite passes over it.
+            // SQLite ignores leading semicolons.
             Token::Semicolon if words.is_empty() => {}
             Token::Semicolon => break,
             _ => words_only = false,
@@ -64,7 +64,8 @@ pub(super) fn kind(statement: &str) -> Kind {
     }
 }
 
-/// Whether it sets, releases or goes back to a savepoint: what is run inside a transaction, step by step.
+/// Whether the statement is `SAVEPOINT`, `RELEASE` or `ROLLBACK TO`, which require an interactive
+/// transaction.
 pub(super) fn nests(statement: &str) -> bool {
     let words = Tokens(statement).filter(|token| *token != Token::Space).take(3);
     let words: Vec<Token<'_>> = words.collect();
@@ -95,7 +96,7 @@ pub(crate) fn sets_foreign_keys(statement: &str) -> bool {
     matches!(kind(statement), Kind::ForeignKeys(Some(_)))
 }
 
-/// Whether the statement is `PRAGMA [main.]foreign_keys`, and what it sets.
+/// Parses `PRAGMA [main.]foreign_keys [= value]`. Returns `None` for any other statement.
 fn foreign_keys(pragma: &str) -> Option<Option<bool>> {
     let tokens: Vec<Token<'_>> =
         Tokens(pragma).filter(|token| *token != Token::Space).take(8).collect();
@@ -121,14 +122,14 @@ fn foreign_keys(pragma: &str) -> Option<Option<bool>> {
     }
 }
 
-/// What stands between the quotes; `None`: they are not closed, which SQLite refuses.
+/// Strips the quotes. Returns `None` if they are unterminated, which SQLite rejects.
 fn unquoted(text: &str) -> Option<&str> {
     let mut inside = text.chars();
     let open = inside.next()?;
     inside.as_str().strip_suffix(if open == '[' { ']' } else { open })
 }
 
-/// As SQLite reads a boolean: what it does not know is false.
+/// Parses a boolean as SQLite does: unknown values are false.
 fn is_true(text: &str) -> bool {
     let known = ["on", "yes", "true"].iter().any(|word| text.eq_ignore_ascii_case(word));
     known || text.parse::<i64>().is_ok_and(|number| number != 0)
@@ -141,7 +142,7 @@ mod tests {
 
     use super::*;
 
-    /// Scripts that run on an empty database, each statement after the other.
+    /// Scripts that run successfully on an empty database.
     const SCRIPTS: [&str; 12] = [
         "",
         " ; ;; -- nothing\n /* nothing ; */ ;",
@@ -164,7 +165,7 @@ mod tests {
     ];
 
     #[test]
-    fn a_script_is_split_where_sqlite_ends_its_statements() {
+    fn script_splitting_matches_sqlite() {
         for script in SCRIPTS {
             let conn = Connection::open_in_memory().unwrap();
             let mut batch = Batch::new(&conn, script);
@@ -184,7 +185,7 @@ mod tests {
             }
             assert_eq!(found.len(), expected.len(), "{script}");
             for (found, expected) in found.iter().zip(&expected) {
-                // SQLite counts the semicolon to the statement.
+                // SQLite includes the semicolon in the statement.
                 let same = |expected: &str| expected.trim() == found.trim();
                 let without = expected.trim_end().strip_suffix(';');
                 assert!(same(expected) || without.is_some_and(same), "{found:?}: {expected:?}");
@@ -193,11 +194,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_closed_reaches_to_the_end_and_takes_no_longer_than_its_length() {
+    fn unterminated_input_is_split_in_linear_time() {
         for open in ["'", "\"", "[", "/* ", "-- ", "CREATE TRIGGER t BEGIN "] {
             let script = format!("SELECT 1; SELECT 2 {open}{}", ";x".repeat(500_000));
             let found = statements(&script);
-            // A trigger is one only where its statement begins with CREATE.
+            // A trigger body counts only if its statement starts with CREATE.
             let split = open.starts_with("CREATE");
             assert_eq!(found.len(), if split { 500_002 } else { 2 }, "{open}");
         }
@@ -206,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_statement_is_known_by_its_first_words() {
+    fn statements_are_classified_by_first_keywords() {
         use Kind::{Begin, Commit, ForeignKeys, Read, Rollback, Write};
         let (read, unsure) = (Read { may_write: false }, Read { may_write: true });
         let cases = [
@@ -239,7 +240,7 @@ mod tests {
             ("PRAGMA foreign_keys = 0", ForeignKeys(Some(false))),
             ("PRAGMA foreign_keys = ", unsure),
             ("PRAGMA foreign_keys = [on]", ForeignKeys(Some(true))),
-            // Not closed: SQLite says so.
+            // Unterminated quotes are left for SQLite to reject.
             ("PRAGMA foreign_keys='é", unsure),
             ("PRAGMA foreign_keys='", unsure),
             ("PRAGMA foreign_keys=[on", unsure),

@@ -1,4 +1,4 @@
-//! What this node has measured between itself and the other servers.
+//! Metrics for replication and traffic between this node and its peers.
 
 use quorate_core::NodeId;
 use quorate_core::configuration::Configuration;
@@ -21,10 +21,10 @@ pub(super) fn servers(
 }
 
 fn owned(metrics: &mut Metrics, measures: &Measures) {
-    let owned = "Shards that this node owns.";
+    let owned = "Number of shards that this node owns.";
     metrics.family("shards_owned", owned, vec![(vec![], measures.owned.len())]);
     let refused = measures.owned.iter().filter(|owned| owned.refuses.is_some()).count();
-    let help = "Shards that this node owns and that refuse writes, or inserts, at the moment.";
+    let help = "Number of owned shards that currently reject writes or inserts.";
     metrics.family("shards_refusing_writes", help, vec![(vec![], refused)]);
 }
 
@@ -36,17 +36,19 @@ fn replication(metrics: &mut Metrics, measures: &Measures, name: &dyn Fn(NodeId)
     for (name, help, samples) in [
         (
             "replication_latency_average_seconds",
-            "From sending entries until the peer holds them durably, on average, last minute.",
+            "Average time from sending entries until they are durable on the peer, over the last \
+             minute.",
             of_each(|of| of.average_us().map(seconds)),
         ),
         (
             "replication_latency_worst_seconds",
-            "From sending entries until the peer holds them durably, at worst, last minute.",
+            "Maximum time from sending entries until they are durable on the peer, over the last \
+             minute.",
             of_each(|of| of.average_us().map(|_| seconds(of.worst_us))),
         ),
         (
             "replication_waiting_seconds",
-            "For how long the oldest entry on its way to the peer has not been acknowledged.",
+            "Age of the oldest entry that the peer has not acknowledged.",
             of_each(|of| Some(seconds(of.waiting_us))),
         ),
     ] {
@@ -71,7 +73,7 @@ fn packets(metrics: &mut Metrics, measures: &Measures, name: &dyn Fn(NodeId) -> 
                 }
             }
             let metric = format!("peer_{direction}_{unit}_total");
-            let help = format!("Packets {direction} over links between nodes, in {unit}.");
+            let help = format!("Traffic {direction} on links between nodes, in {unit}.");
             metrics.family(&metric, &help, samples);
         }
     }
@@ -82,15 +84,15 @@ fn links(metrics: &mut Metrics, measures: &Measures, name: &dyn Fn(NodeId) -> St
         let all = measures.traffic.iter();
         all.map(|(node, of)| (label(name(*node)), value(of))).collect::<Samples<_>>()
     };
-    let queued = "Packets that wait to be sent to the peer";
+    let queued = "Packets queued for the peer";
     let messages = of_each(|of| of.queued.messages);
     metrics.family("peer_queued_messages", &format!("{queued}."), messages);
     let bytes = of_each(|of| of.queued.bytes);
     metrics.family("peer_queued_bytes", &format!("{queued}, in bytes."), bytes);
-    let dropped = "Packets that were to be sent to the peer and went with their link.";
+    let dropped = "Packets for the peer that were dropped because the link closed.";
     let messages = of_each(|of| of.dropped.messages);
     metrics.family("peer_dropped_messages_total", dropped, messages);
-    let help = "Links to the peer that were opened, by either side.";
+    let help = "Links established with the peer, by either side.";
     metrics.family("peer_links_total", help, of_each(|of| of.links));
 }
 
@@ -109,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_are_in_base_units_and_what_was_not_measured_is_left_out() {
+    fn metrics_use_base_units_and_omit_missing_samples() {
         let latency = Latency {
             acknowledged: 4,
             total_us: 6_000,
@@ -143,7 +145,7 @@ mod tests {
             assert!(text.lines().any(|l| l == line), "{line} is missing in\n{text}");
         }
         let absent = "quorate_replication_latency_average_seconds{peer=\"02000000\"}";
-        assert!(!text.contains(absent), "nothing was measured, which is not zero:\n{text}");
+        assert!(!text.contains(absent), "an unmeasured value must be omitted:\n{text}");
         assert!(text.contains(r#"{peer="a\"b\\c\nd"}"#), "{text}");
     }
 }

@@ -1,4 +1,4 @@
-//! What one of those who ask has the cluster do.
+//! Runs the requests of one proxy client on the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,12 +17,12 @@ use super::pool::Shown;
 use crate::http::access::Shut;
 use crate::http::backend::{Answer, Undone};
 
-/// Between two attempts to find the address of any server.
+/// Delay between attempts to resolve the servers' host names.
 const NAMES_PAUSE: Duration = Duration::from_millis(250);
-/// How long it is looked for a database of which the layout says nothing.
+/// Timeout for checking whether a database that is missing from the layout exists.
 const LOOK_MAX_WAIT: Duration = Duration::from_secs(5);
 
-/// Somebody who asks: known by a token, which the cluster judges.
+/// A client of the proxy, identified by a token that the cluster validates.
 #[derive(Clone)]
 pub(in crate::http) struct Caller {
     proxy: Proxy,
@@ -39,12 +39,12 @@ impl Caller {
         self.shown
     }
 
-    /// What names the proxy in batons.
+    /// The proxy's ID, as used in batons.
     pub(in crate::http) fn proxy(&self) -> NodeId {
         self.proxy.id
     }
 
-    /// How a node is called, as far as is known.
+    /// The server's name, or its short ID if the name is unknown.
     pub(in crate::http) fn name_of(&self, node: NodeId) -> String {
         if node == self.proxy.id {
             return "this proxy".to_owned();
@@ -55,7 +55,8 @@ impl Caller {
         }
     }
 
-    /// Has something run, within its time-out: a write once, however often it has to be sent.
+    /// Runs a request within its timeout. A write is applied exactly once, even if it has to be
+    /// resent.
     pub(in crate::http) async fn sql(&self, request: SqlRequest) -> Answer {
         let writes = !matches!(request.kind, SqlKind::Read(_));
         let steps = matches!(request.kind, SqlKind::Step(_));
@@ -85,9 +86,9 @@ impl Caller {
         client.timeout(left).run(transaction.statements, kind).await
     }
 
-    /// The client for this token, which may have no server yet.
+    /// Returns the cluster client for this token. It may not be connected yet.
     async fn client(&self, deadline: Instant) -> Result<Client, Error> {
-        let mut last = "the names of the servers are being looked up".to_owned();
+        let mut last = "still resolving the servers' host names".to_owned();
         loop {
             let client = self.proxy.pool.client(self.shown, self.token.as_deref());
             match timeout_at(deadline, client).await {
@@ -132,7 +133,7 @@ impl Caller {
         }
     }
 
-    /// What stood in the way, and, while no server is in use, with which ones it was begun.
+    /// Appends the seed servers to the error `last` if no server is connected.
     fn tried(&self, last: String) -> String {
         let client = self.proxy.pool.present(self.shown);
         match client.is_some_and(|client| client.watch().borrow().using.is_some()) {
@@ -141,10 +142,10 @@ impl Caller {
         }
     }
 
-    /// Waits until the cluster has let this token in; and what it has told of itself.
+    /// Waits until the cluster has accepted this token, and returns the layout.
     ///
     /// # Errors
-    /// It does not let it in, or no server was in reach in that time.
+    /// The token was rejected, or no server was reachable within `timeout`.
     pub(in crate::http) async fn let_in(&self, timeout: Duration) -> Result<Arc<Layout>, Shut> {
         let deadline = Instant::now() + timeout;
         let client = match self.client(deadline).await {
@@ -160,33 +161,33 @@ impl Caller {
             };
         }
         let problems = client.view().problems();
-        let last = format!("no server is in reach; {problems}");
+        let last = format!("no server is reachable; {problems}");
         Err(shut(&Undone::TimedOut(self.tried(last))))
     }
 
-    /// Why no server is in use by then, though one was before.
+    /// Waits until `deadline` for a connection to a server. Returns the reason if there is none.
     pub(super) async fn without_server(&self, deadline: Instant) -> Option<String> {
         let client = self.client(deadline).await.ok()?;
         let mut view = client.watch();
         let connected = timeout_at(deadline, view.wait_for(|view| view.using.is_some())).await;
         (!matches!(connected, Ok(Ok(_))))
-            .then(|| self.tried(format!("no server is in reach; {}", client.view().problems())))
+            .then(|| self.tried(format!("no server is reachable; {}", client.view().problems())))
     }
 
-    /// The client for this token, once the cluster has let it in.
+    /// Returns the cluster client once the cluster has accepted this token.
     ///
     /// # Errors
-    /// As [`Caller::let_in`].
+    /// See [`Caller::let_in`].
     pub(super) async fn client_let_in(&self, timeout: Duration) -> Result<Client, Shut> {
         self.let_in(timeout).await?;
         let client = self.client(Instant::now() + timeout).await;
         client.map_err(|error| shut(&self.undone(error, false)))
     }
 
-    /// Whether the cluster has a database of this name.
+    /// Asks the cluster whether `database` exists.
     ///
     /// # Errors
-    /// Nobody who could say is in reach.
+    /// The token was rejected, or no server responded.
     pub(in crate::http) async fn has(&self, database: &str) -> Result<bool, Shut> {
         let request = SqlRequest {
             database: database.to_owned(),
@@ -198,13 +199,13 @@ impl Caller {
         match self.sql(request).await.result {
             Err(Undone::Shard(ShardError::UnknownDatabase { .. })) => Ok(false),
             Err(error @ (Undone::NotLetIn(_) | Undone::TimedOut(_))) => Err(shut(&error)),
-            // It is there, and says itself what is wrong.
+            // Any other error means that it exists. The real request will report that error.
             _ => Ok(true),
         }
     }
 }
 
-/// What is asked of a client, whose reads are as in `reading` unless a request says otherwise.
+/// Converts a request kind to the client library's. `reading` is the default read consistency.
 fn asked(kind: SqlKind, reading: Reading) -> Result<Kind, ShardError> {
     Ok(match kind {
         SqlKind::Write => Kind::Write,
@@ -214,7 +215,7 @@ fn asked(kind: SqlKind, reading: Reading) -> Result<Kind, ShardError> {
         SqlKind::Read(Consistency::Since(token)) => Kind::Read(Reading::Since(token)),
         SqlKind::Begin => Kind::Begin,
         SqlKind::Step(id) => Kind::Step(id),
-        // Its client has it done once by itself.
+        // The client library adds its own idempotency key.
         SqlKind::Finish(id, None) => Kind::Finish(id),
         SqlKind::Abandon(id) => Kind::Abandon(id),
         SqlKind::Read(Consistency::AtLeast(_) | Consistency::Holding(_))
@@ -223,7 +224,7 @@ fn asked(kind: SqlKind, reading: Reading) -> Result<Kind, ShardError> {
         | SqlKind::OpenSession
         | SqlKind::Compare
         | SqlKind::Restore(_) => {
-            return Err(ShardError::Unavailable("a proxy passes on SQL only".to_owned()));
+            return Err(ShardError::Unavailable("the proxy forwards only SQL requests".to_owned()));
         }
     })
 }
@@ -256,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_read_must_have_seen_is_asked_of_the_client_as_the_request_has_it() {
+    fn read_consistency_is_passed_to_client() {
         let token = Token { database: DatabaseId(7), log: LogId(3), at: Position::default() };
         for (given, expected) in [
             (Consistency::AsConfigured, Reading::Session),
@@ -273,17 +274,17 @@ mod tests {
     }
 
     #[test]
-    fn each_error_says_whether_something_was_done_and_who_was_tried() {
+    fn errors_preserve_outcome_and_list_seed_servers() {
         let (named, nameless) = (caller(Some("token")), caller(None));
         let denied = || Error::Denied("it writes".to_owned());
         assert!(matches!(named.undone(denied(), true), Undone::Denied(_)));
         assert!(matches!(nameless.undone(denied(), true), Undone::NotLetIn(_)));
-        let late = || Error::TimedOut { last: "no server is in reach".to_owned() };
+        let late = || Error::TimedOut { last: "no server is reachable".to_owned() };
         let said = named.undone(late(), true).to_string();
         assert!(said.contains("a.invalid:7, 127.0.0.1:1"), "{said}");
         let unknown = Error::OutcomeUnknown { last: "no server has answered".to_owned() };
         assert!(matches!(named.undone(unknown, true), Undone::OutcomeUnknown(_)));
-        // It may have been sent before the runtime ended.
+        // The write may have been sent before the client shut down.
         assert!(matches!(named.undone(Error::Closed, true), Undone::OutcomeUnknown(_)));
         assert!(matches!(named.undone(Error::Closed, false), Undone::TimedOut(_)));
         let large = named.undone(Error::TooLarge { bytes: 9, max: 5 }, true);
@@ -291,7 +292,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_without_a_server_ends_at_its_time_and_nothing_is_done() {
+    async fn request_without_server_times_out_unapplied() {
         let request = SqlRequest {
             database: "demo".to_owned(),
             shard: None,

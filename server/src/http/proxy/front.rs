@@ -1,4 +1,4 @@
-//! Which path is whose.
+//! The proxy's routes.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -21,13 +21,12 @@ use crate::http::coming::Coming;
 use crate::http::sql::{self, Access, OfShard, SQL_BYTES_MAX, SqlBody};
 use crate::http::{hrana, refuse};
 
-/// How long `/readyz` looks for a server.
+/// How long `/readyz` waits for a server.
 const READY_MAX_WAIT: Duration = Duration::from_secs(2);
 
-/// What is on its way to one request.
 type Answering = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
 
-/// The handler of all requests of one connection; cheap to clone.
+/// The service for one connection. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Front {
     proxy: Proxy,
@@ -35,7 +34,7 @@ pub(super) struct Front {
 }
 
 impl Front {
-    /// `router` is that of [`routes`].
+    /// `router` comes from [`routes`].
     pub(super) fn new(proxy: Proxy, router: TowerToHyperService<Router>) -> Self {
         Self { proxy, router }
     }
@@ -57,7 +56,7 @@ impl Service<Request<Coming>> for Front {
     }
 }
 
-/// All paths but those of Hrana, made once for all connections.
+/// Builds the router for all non-Hrana paths, which all connections share.
 pub(super) fn routes(proxy: Proxy) -> TowerToHyperService<Router> {
     let asking = Router::new()
         .route("/db/{db}/query", post(query))
@@ -71,7 +70,7 @@ pub(super) fn routes(proxy: Proxy) -> TowerToHyperService<Router> {
     TowerToHyperService::new(all.with_state(proxy))
 }
 
-/// Says by its token who asks.
+/// Middleware that identifies the caller by its token.
 async fn known(
     State(proxy): State<Proxy>,
     mut request: axum::extract::Request,
@@ -108,8 +107,8 @@ async fn healthz() -> Response {
     (StatusCode::OK, [(header::CONTENT_TYPE, "text/plain")], "ok\n").into_response()
 }
 
-/// Whether any server is in reach. One that lets nobody in without a token is, too: requests bring their
-/// own.
+/// Reports whether any server is reachable. A server that rejects anonymous clients counts, because
+/// requests carry their own tokens.
 async fn readyz(State(proxy): State<Proxy>) -> Response {
     match proxy.unreached(READY_MAX_WAIT).await {
         None => Json(json!({ "ready": true })).into_response(),
@@ -120,16 +119,16 @@ async fn readyz(State(proxy): State<Proxy>) -> Response {
     }
 }
 
-/// What there is.
-const SERVED: &str = "a proxy serves POST /db/NAME/query, /db/NAME/execute and what libSQL drivers send \
-                      (/db/NAME/v1 to v3), and GET /layout, /events, /healthz and /readyz";
+/// List of routes, for error messages.
+const SERVED: &str = "a proxy serves POST /db/NAME/query, /db/NAME/execute and the libSQL API (/db/NAME/v1 to v3), \
+     and GET /layout, /events, /healthz and /readyz";
 
 async fn nowhere() -> Response {
-    let said = format!("no such path: {SERVED}; the rest is asked of a node itself");
+    let said = format!("no such path: {SERVED}; send other requests directly to a node");
     refuse(StatusCode::NOT_FOUND, &said)
 }
 
 async fn otherwise() -> Response {
-    let said = format!("this path is asked for by another method: {SERVED}");
+    let said = format!("method not allowed: {SERVED}");
     refuse(StatusCode::METHOD_NOT_ALLOWED, &said)
 }

@@ -1,6 +1,6 @@
-//! The cluster as its clients know it: `/layout`, and `/events` whenever it is another one.
+//! The proxy's `/layout` and `/events` routes.
 //!
-//! What is told has the names that a node gives it; a node knows more, which clients are not told.
+//! They use the same JSON keys as a node's, but omit the fields that native clients do not receive.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -22,10 +22,10 @@ use super::{Caller, Proxy};
 use crate::http::{ANSWER_MAX_WAIT, EVENTS_MAX, refuse};
 use crate::view::{LayoutCopy, LayoutShard};
 
-/// How often something is sent when nothing changes, so that both ends notice a dead connection.
+/// Keep-alive interval, so that both ends detect a dead connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
-/// The cluster.
+/// The layout as the proxy serves it.
 #[derive(Debug, Serialize)]
 struct Told {
     cluster: Option<String>,
@@ -35,7 +35,6 @@ struct Told {
     shards: Vec<LayoutShard>,
 }
 
-/// One server.
 #[derive(Debug, Serialize)]
 struct Server {
     id: String,
@@ -90,24 +89,24 @@ pub(super) async fn show(Extension(caller): Extension<Caller>) -> Response {
 }
 
 struct Listener {
-    /// It goes on for as long as somebody has it.
+    /// Keeps the cluster client alive.
     _client: Client,
     view: watch::Receiver<View>,
     ended: watch::Receiver<bool>,
-    /// What was told last.
+    /// The layout last sent.
     told: Option<Arc<Layout>>,
-    /// Frees the place when the listener goes.
+    /// Releases the subscriber slot on drop.
     _place: OwnedSemaphorePermit,
 }
 
-/// Streams the present layout and then every change, for as long as the cluster lets the token in. A
-/// listener that is too slow is skipped to the newest.
+/// Streams the current layout and then every change, for as long as the cluster accepts the token.
+/// A slow subscriber skips to the latest version.
 pub(super) async fn events(
     State(proxy): State<Proxy>,
     Extension(caller): Extension<Caller>,
 ) -> Response {
     let Ok(place) = Arc::clone(&proxy.listeners).try_acquire_owned() else {
-        let message = format!("{EVENTS_MAX} listeners are connected already");
+        let message = format!("too many event subscribers (limit {EVENTS_MAX})");
         return refuse(StatusCode::SERVICE_UNAVAILABLE, &message);
     };
     let client = match caller.client_let_in(ANSWER_MAX_WAIT).await {
@@ -118,7 +117,7 @@ pub(super) async fn events(
     let listener = Listener { _client: client, view, ended, told: None, _place: place };
     let events = stream::unfold(listener, |mut listener| async move {
         let layout = listener.next().await?;
-        // A view is plain data: it always becomes JSON.
+        // Serializing a view cannot fail.
         let json = serde_json::to_string(&Told::of(&layout)).unwrap_or_default();
         let event = Event::default().event("layout").id(layout.version.0.to_string()).data(json);
         Some((Ok::<_, Infallible>(event), listener))

@@ -1,22 +1,16 @@
-//! A cluster served as a node serves itself: `quorate proxy`.
+//! The HTTP side of `quorate proxy`, which serves a node's SQL and Hrana API on behalf of a
+//! cluster.
 //!
-//! ```text
-//! front    which path is whose
-//! pool     clients of the cluster: one for each token that is shown
-//! caller   what one of those who ask has the cluster do
-//! layout   the cluster as its clients know it, as JSON and as events
-//! ```
+//! The handlers are the node's, with a different [`Backend`](super::backend::Backend). A request is
+//! retried on any available server with the same session and sequence number until it times out, so
+//! a write is applied exactly once. The proxy has no user database: the cluster authorizes each
+//! request by its token.
 //!
-//! SQL and Hrana are those of a node, put to another [`Backend`](super::backend::Backend). A request that
-//! was taken in is put to whatever server is there, under the same session and sequence for as long as it
-//! may take: so it is done once. Who may do what, the cluster decides by the token of each request; the
-//! proxy knows nobody.
+//! Requests with the same token share one cluster client and its read position, which gives
+//! read-your-writes and monotonic reads across servers.
 //!
-//! Requests with one token share one client, and what that has seen: a read sees what any of them has
-//! written or read before, whichever server answers.
-//!
-//! Bounds: those of a node for connections, heads, bodies, streams and listeners;
-//! [`pool::CLIENTS_MAX`] tokens at once.
+//! A node's limits on connections, headers, bodies, streams and subscribers apply. At most
+//! [`pool::CLIENTS_MAX`] tokens are in use at once.
 
 mod caller;
 mod front;
@@ -46,20 +40,20 @@ use super::hrana::Hrana;
 use super::server::serve_by;
 use crate::listening::Listening;
 
-/// How long requests under way may take at the end.
+/// Time allowed for in-flight requests at shutdown.
 pub(crate) const DRAIN_MAX_WAIT: Duration = Duration::from_secs(15);
 
-/// What every request can reach.
+/// State shared by all of the proxy's handlers.
 #[derive(Clone)]
 pub(crate) struct Proxy(Arc<Parts>);
 
-/// What a [`Proxy`] holds.
+/// The contents of a [`Proxy`].
 pub(crate) struct Parts {
     pool: Pool,
-    /// The operator's token, for requests that show none.
+    /// The operator's token, used for requests without one.
     lent: Option<Arc<str>>,
     pub(super) hrana: Arc<Hrana>,
-    /// Names this process in batons.
+    /// Random ID that identifies this process in batons.
     id: NodeId,
     listeners: Arc<Semaphore>,
     ended: watch::Receiver<bool>,
@@ -74,11 +68,11 @@ impl Deref for Proxy {
 }
 
 impl Proxy {
-    /// For the cluster that `options` lead to, whose token is lent to requests that show none. `database`
-    /// is that of drivers whose URL names none. Listeners are let go once `ended`.
+    /// Creates a proxy for the cluster in `options`, whose token is used for requests without one.
+    /// `database` is the default for libSQL drivers. Event streams close once `ended` is set.
     ///
     /// # Errors
-    /// The operating system gives no randomness.
+    /// The OS random number generator failed.
     pub(crate) fn new(
         mut options: Options,
         database: Option<String>,
@@ -97,16 +91,16 @@ impl Proxy {
         })))
     }
 
-    /// Begins to connect with the operator's token, or with none.
+    /// Starts connecting with the operator's token, if any.
     ///
     /// # Errors
-    /// What would go wrong with every request.
+    /// A setup error that would make every request fail.
     pub(crate) async fn begin(&self) -> Result<(), ConnectError> {
         let shown = Shown::of(self.lent.as_deref());
         self.pool.client(shown, self.lent.as_deref()).await.map(|_| ())
     }
 
-    /// Why no server is in reach, if none is within that time.
+    /// Returns the reason if no server is reachable within `timeout`.
     pub(crate) async fn unreached(&self, timeout: Duration) -> Option<String> {
         let caller = Caller::new(self.clone(), self.lent.clone());
         let deadline = Instant::now() + timeout;
@@ -117,44 +111,45 @@ impl Proxy {
         }
     }
 
-    /// Who asks, by what the request shows. Whether it is let in the cluster says.
+    /// Identifies the caller from the request headers. The cluster validates the token later.
     ///
     /// # Errors
-    /// It shows what cannot be passed on.
+    /// The credentials cannot be forwarded, or an anonymous request may come from a web page.
     pub(super) fn caller(&self, headers: &HeaderMap) -> Result<Caller, Shut> {
         let no = |status, said: &str| Err(Shut::new(status, said));
         let token = match Given::of(headers) {
             Given::Bearer(token) => Some(token.into()),
-            // A page in a browser on this machine can reach this port, whoever has made it.
+            // Any web page in a local browser can reach this port (CSRF).
             Given::Nothing if self.lent.is_some() && headers.contains_key(header::ORIGIN) => {
                 return no(
                     StatusCode::UNAUTHORIZED,
-                    "the proxy's own token is not lent to pages in a browser: send a user's token as \
-                     `Authorization: Bearer TOKEN`",
+                    "the proxy's token is not used for requests from a browser page (Origin \
+                     header); send a user token as `Authorization: Bearer TOKEN`",
                 );
             }
-            // Nor by a name that its maker has made lead here. Without a token to lend it is this machine for
-            // which the proxy speaks, where that is enough for the cluster.
+            // Prevent DNS rebinding. This matters even without a default token, because a cluster
+            // without users trusts the proxy as a local client.
             Given::Nothing if !is_by_address(headers) => {
                 return no(
                     StatusCode::UNAUTHORIZED,
-                    "without a token a proxy is asked by its IP address or as localhost only: by another \
-                     name a page in a browser could use it. Send a user's token as \
-                     `Authorization: Bearer TOKEN`",
+                    "requests without a token must address the proxy by IP address or as \
+                     localhost, to prevent DNS rebinding from a browser. To use a host name, send \
+                     a user token as `Authorization: Bearer TOKEN`",
                 );
             }
             Given::Nothing => self.lent.clone(),
             Given::Basic { .. } => {
                 return no(
                     StatusCode::UNAUTHORIZED,
-                    "a proxy passes on tokens, and no passwords: send a user's token as \
-                     `Authorization: Bearer TOKEN`; an admin makes one with `quorate user token add NAME`",
+                    "the proxy does not support password authentication: send a user token as \
+                     `Authorization: Bearer TOKEN`; an admin can create one with `quorate user \
+                     token add NAME`",
                 );
             }
             Given::Unreadable => {
                 return no(
                     StatusCode::UNAUTHORIZED,
-                    "the Authorization header cannot be read: send a user's token as `Bearer TOKEN`",
+                    "malformed Authorization header: expected `Bearer TOKEN`",
                 );
             }
         };
@@ -162,7 +157,7 @@ impl Proxy {
     }
 }
 
-/// Serves until `ended`, and then until the requests under way are answered, [`DRAIN_MAX_WAIT`] at most.
+/// Serves until shutdown, then drains in-flight requests for up to [`DRAIN_MAX_WAIT`].
 pub(crate) async fn serve(listening: Listening, proxy: Proxy, tls: Option<TlsAcceptor>) {
     let (routes, ended) = (routes(proxy.clone()), proxy.ended.clone());
     let sweeping = tokio::spawn(pool::sweep(proxy.clone()));
@@ -190,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn each_request_is_judged_by_its_own_token_and_by_the_proxys_only_if_it_shows_none() {
+    fn proxy_token_is_used_only_for_requests_without_one() {
         let (own, lending) = (proxy(None), proxy(Some("lent")));
         let of = |token| Ok(Shown::of(token));
         for proxy in [&own, &lending] {
@@ -200,7 +195,7 @@ mod tests {
             assert_eq!(shown(proxy, &page), of(Some("mine")));
             for wrong in ["Basic YTpi", "Bearer a b c", "Digest x"] {
                 let is = shown(proxy, &[("authorization", wrong)]);
-                // What a token may look like the cluster knows.
+                // The token's format is left for the cluster to validate.
                 let expected = match wrong {
                     "Bearer a b c" => of(Some("a b c")),
                     _ => Err(StatusCode::UNAUTHORIZED),
@@ -208,7 +203,7 @@ mod tests {
                 assert_eq!(is, expected, "{wrong}");
             }
         }
-        // Drivers that were given none say `Bearer`.
+        // Drivers without a token send a bare `Bearer`.
         for nothing in [&[][..], &[("authorization", "Bearer")]] {
             assert_eq!(shown(&own, nothing), of(None));
             assert_eq!(shown(&lending, nothing), of(Some("lent")));
@@ -216,15 +211,15 @@ mod tests {
     }
 
     #[test]
-    fn a_page_in_a_browser_is_not_lent_the_proxys_token() {
+    fn browser_page_does_not_get_proxy_token() {
         let page = [("origin", "http://elsewhere.example")];
         assert_eq!(shown(&proxy(Some("lent")), &page), Err(StatusCode::UNAUTHORIZED));
-        // Without one there is nothing to lend, and the cluster decides.
+        // Without a default token, the cluster decides.
         assert_eq!(shown(&proxy(None), &page), Ok(Shown::of(None)));
     }
 
     #[test]
-    fn by_a_name_that_may_lead_anywhere_a_proxy_serves_only_who_shows_a_token() {
+    fn request_by_host_name_requires_token() {
         for proxy in [proxy(Some("lent")), proxy(None)] {
             let name = ("host", "evil.example:8081");
             assert_eq!(shown(&proxy, &[name]), Err(StatusCode::UNAUTHORIZED));
@@ -235,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn another_proxy_is_another_name_in_batons() {
+    fn each_proxy_has_a_distinct_id() {
         assert_ne!(proxy(None).id, proxy(None).id);
     }
 }

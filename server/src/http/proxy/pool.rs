@@ -1,8 +1,7 @@
-//! Clients of the cluster: one for each token that is shown.
+//! The proxy's pool of cluster clients, one per token.
 //!
-//! The cluster judges a token when a client comes with it, and again whenever that counts. A client that
-//! it does not want is kept for a moment, so that whoever asks again and again with a wrong token is
-//! answered here and does not knock there each time.
+//! The cluster validates a token on connection and again on each use. A rejected client stays in
+//! the pool briefly, so that repeated requests with a bad token do not each reach the cluster.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,17 +14,17 @@ use tokio::sync::OnceCell;
 use super::Proxy;
 use crate::token::has_admin_format;
 
-/// Tokens that are in use at once. One more takes the place of one that was not let in, or else of the
-/// one that has been idle longest; its reads may then see less than they have seen.
+/// Maximum number of pooled clients. At the limit, an unauthenticated client is evicted, or else
+/// the least recently used. The evicted token's reads may then go back in time.
 pub(super) const CLIENTS_MAX: usize = 256;
-/// How long a client is kept of which nobody makes use.
+/// Unused clients are dropped after this long.
 const IDLE_MAX: Duration = Duration::from_secs(600);
-/// How long it is remembered that the cluster does not want a client.
+/// How long a rejection by the cluster is cached.
 const REFUSED_KEPT: Duration = Duration::from_secs(2);
-/// Between two looks for clients that are idle.
+/// Interval between checks for idle clients.
 const SWEEP: Duration = Duration::from_secs(30);
 
-/// A token by its hash, or none.
+/// The hash of a token, or `None` for anonymous requests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(in crate::http) struct Shown(Option<[u8; 32]>);
 
@@ -34,15 +33,15 @@ impl Shown {
         Self(token.map(|token| blake3::hash(token.as_bytes()).into()))
     }
 
-    /// No token.
+    /// Whether there is no token.
     pub(super) fn is_nothing(self) -> bool {
         self.0.is_none()
     }
 }
 
-/// All clients.
+/// Cluster clients by token.
 pub(super) struct Pool {
-    /// How they begin, but for the token.
+    /// Options for new clients, except for the token.
     options: Options,
     slots: Mutex<BTreeMap<Shown, Slot>>,
     /// Lets a new client find the cluster when the servers in `options` are down.
@@ -50,10 +49,10 @@ pub(super) struct Pool {
 }
 
 struct Slot {
-    /// Made by the first who needs it: names are looked up then.
+    /// Initialized on first use, which resolves the host names.
     client: Arc<OnceCell<Client>>,
     used: Instant,
-    /// When it was first seen that the cluster does not want it.
+    /// When the cluster's rejection was first observed.
     refused: Option<Instant>,
 }
 
@@ -62,21 +61,21 @@ impl Pool {
         Self { options, slots: Mutex::default(), last_layout: Mutex::default() }
     }
 
-    /// The servers to begin with, for messages.
+    /// The seed servers, for messages.
     pub(super) fn servers(&self) -> String {
         let servers = self.options.servers.iter().map(|(host, port)| format!("{host}:{port}"));
         servers.collect::<Vec<_>>().join(", ")
     }
 
-    /// What reads must have seen that do not say it themselves.
+    /// The default read consistency.
     pub(super) fn reading(&self) -> Reading {
         self.options.reading
     }
 
-    /// The client for a token, which may have no server yet.
+    /// Returns the client for a token, creating it if needed. It may not be connected yet.
     ///
     /// # Errors
-    /// No name of a server stands for an address at the moment, or TLS cannot be set up.
+    /// No server's host name resolves, or TLS cannot be set up.
     pub(super) async fn client(
         &self,
         shown: Shown,
@@ -93,12 +92,13 @@ impl Pool {
             ..self.options.clone()
         };
         let begin = || Client::beginning(options, "", None);
-        // Whoever asks may go before slow name servers have answered; the next one finds what they said.
+        // Spawn, so that a slow DNS lookup survives a cancelled request and the next one can use
+        // its result.
         let begun = tokio::spawn(async move { cell.get_or_try_init(begin).await.cloned() });
         begun.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
     }
 
-    /// The client for a token, if there is one.
+    /// Returns the client for a token if it already exists.
     pub(super) fn present(&self, shown: Shown) -> Option<Client> {
         self.slots().get(&shown).and_then(|slot| slot.client.get().cloned())
     }
@@ -138,7 +138,7 @@ impl Pool {
         Arc::clone(&last)
     }
 
-    /// Lets those go of which nobody makes use.
+    /// Drops idle clients.
     fn sweep(&self, now: Instant) {
         self.remember_layout();
         let idle = |slot: &Slot| now.saturating_duration_since(slot.used) >= IDLE_MAX;
@@ -170,7 +170,7 @@ impl Slot {
     }
 }
 
-/// Lets go of idle clients, for as long as the proxy runs.
+/// Drops idle clients periodically, for as long as the proxy runs.
 pub(super) async fn sweep(proxy: Proxy) {
     loop {
         tokio::time::sleep(SWEEP).await;
@@ -187,28 +187,28 @@ mod tests {
     }
 
     #[test]
-    fn a_token_has_one_client_and_another_token_another() {
+    fn each_token_has_its_own_client() {
         let (pool, now) = (pool(), Instant::now());
         let [one, two] = ["one", "two"].map(|token| Shown::of(Some(token)));
         let first = pool.cell(one, now);
         assert!(Arc::ptr_eq(&first, &pool.cell(one, now)));
         assert!(!Arc::ptr_eq(&first, &pool.cell(two, now)));
         assert!(!Arc::ptr_eq(&first, &pool.cell(Shown::of(None), now)));
-        assert_ne!(Shown::of(None), Shown::of(Some("")), "an empty token is no missing one");
+        assert_ne!(Shown::of(None), Shown::of(Some("")), "an empty token differs from no token");
     }
 
     #[test]
-    fn there_are_so_many_clients_and_the_idlest_goes_first() {
+    fn pool_is_bounded_and_evicts_least_recently_used() {
         let (pool, now) = (pool(), Instant::now());
         let shown = |number: usize| Shown::of(Some(&number.to_string()));
         let at = |number: usize| now + Duration::from_millis(number as u64);
         let cells: Vec<_> = (0..CLIENTS_MAX).map(|n| pool.cell(shown(n), at(n))).collect();
-        // The first is used again: the second is the idlest now.
+        // Touch the first client, so that the second is the least recently used.
         assert!(Arc::ptr_eq(&cells[0], &pool.cell(shown(0), at(CLIENTS_MAX))));
         pool.cell(shown(CLIENTS_MAX), at(CLIENTS_MAX + 1));
         assert_eq!(pool.slots().len(), CLIENTS_MAX);
         assert!(pool.slots().contains_key(&shown(0)) && !pool.slots().contains_key(&shown(1)));
         pool.sweep(at(CLIENTS_MAX) + IDLE_MAX);
-        assert_eq!(pool.slots().len(), 1, "all others were idle for too long");
+        assert_eq!(pool.slots().len(), 1, "all other clients have expired");
     }
 }

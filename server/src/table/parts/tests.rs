@@ -1,3 +1,5 @@
+//! Tests of the shard, latency and traffic sections of `quorate status`.
+
 use quorate_core::configuration::{Registration, Role};
 
 use super::*;
@@ -5,7 +7,7 @@ use crate::gathered::{CopyCell, Gathered, QuorumShown, SentShown, Unanswered};
 use crate::table::render;
 use crate::view::ServerView;
 
-/// A cluster of so many servers, all there, the last one silent and the one before it away.
+/// A cluster of `count` servers, of which the last does not respond and the one before it is away.
 fn view(count: u16) -> StatusView {
     let server = |number: u16| ServerView {
         id: format!("{number:032}"),
@@ -57,17 +59,17 @@ fn shard(name: &str, owner: usize, marks: &[&str]) -> ShardRow {
 fn shown(view: &StatusView, width: Option<usize>) -> String {
     let text = render(view, false, Screen { width, colors: false });
     let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
-    // What every status begins with is shown elsewhere.
+    // Skip the summary lines, which are tested elsewhere.
     lines[3..].join("\n")
 }
 
 #[test]
-fn owners_and_copies_stand_by_shard_and_server_with_what_the_marks_mean() {
+fn shard_table_shows_owners_copies_and_legend() {
     let mut view = view(4);
     let refuses = ShardRow {
         owner: None,
         writes: Writes::No,
-        why: Some("nobody owns it, for 2 of its 3 masters are missing: db3, db4".to_owned()),
+        why: Some("no owner, because 2 of its 3 masters are missing: db3, db4".to_owned()),
         ..shard("west", 0, &["", "42%", "-", "?"])
     };
     let inserts = ShardRow {
@@ -84,12 +86,12 @@ main   yes         2/3  1/3   X    o     -      ?
 west   NO          2/3  1/3       42%    -      ?
 index  no inserts  2/3  1/3   X    b    off
 
-X owner   o copy   b in backup   - not available   off put out of use   ? its server does not answer   % received of a whole copy   W, R copies that a write, a read needs
+X owner   o copy   b backing up   - not available   off set offline   ? server not responding   % full sync progress   W, R write and read quorum
 
-! AWAY: db3. Still counted and awaited; `quorate server remove NAME` ends that.
-! WRITES: shop/west takes none: nobody owns it, for 2 of its 3 masters are missing: db3, db4.
-! AWAITED: shop/index is to have copies on db9, not here yet.
-! NO ANSWER: db4 (no answer in time). What they would tell is shown as `?`.";
+! AWAY: db3. Still counted towards the quorum; use `quorate server remove NAME` if gone permanently.
+! WRITES: shop/west is not writable: no owner, because 2 of its 3 masters are missing: db3, db4.
+! AWAITED: shop/index is placed on servers that have not joined: db9.
+! NO ANSWER: db4 (no answer in time). Their values are shown as `?`.";
     assert_eq!(shown(&view, None), expected);
 }
 
@@ -107,15 +109,15 @@ fn fifteen_servers_fit_eighty_columns() {
     let online = row.split_whitespace().filter(|cell| *cell == "o").count();
     assert_eq!(online, 12, "all in one row:\n{text}");
     let wide = shown(&view, Some(160));
-    assert!(wide.contains(" db14  "), "there is room for names:\n{wide}");
+    assert!(wide.contains(" db14  "), "names are shown if they fit:\n{wide}");
     let narrow = shown(&view, Some(30));
     let rows: Vec<&str> = narrow.lines().filter(|line| line.starts_with("main")).collect();
-    assert!(rows.len() > 1, "cut between columns:\n{narrow}");
+    assert!(rows.len() > 1, "the table is split between columns:\n{narrow}");
     assert_eq!(rows.iter().map(|row| row.matches('o').count()).sum::<usize>(), 12, "{narrow}");
 }
 
 #[test]
-fn a_latency_that_is_not_known_is_no_figure() {
+fn unknown_latency_is_not_shown_as_a_number() {
     let mut view = view(4);
     let pair = |from: &str, to: &str, measured: Option<LatencyShown>| PairLatency {
         from: from.to_owned(),
@@ -138,7 +140,7 @@ fn a_latency_that_is_not_known_is_no_figure() {
         pair("db4", "db3", None),
     ]);
     let expected = "\
-latency: from when an owner sends entries until they are durable at the other
+latency: from an owner sending entries until they are durable on the follower
 average/worst of the last minute in ms; - no writes, + still waiting
 FROM \\ TO  db1    db2        db3       db4
                             AWAY     silent
@@ -147,15 +149,15 @@ db2                \\       -/5000+
 db3                           \\
 db4         ?      ?          ?         \\
 
-! AWAY: db3. Still counted and awaited; `quorate server remove NAME` ends that.
-! BEHIND: db3 has not acknowledged 7 entries of db1; the oldest waits for 61 s.
-! BEHIND: db3 has not acknowledged 1 entries of db2; the oldest waits for 5 s.
-! NO ANSWER: db4 (no answer in time). What they would tell is shown as `?`.";
+! AWAY: db3. Still counted towards the quorum; use `quorate server remove NAME` if gone permanently.
+! BEHIND: db3 has not acknowledged 7 entries from db1; the oldest is 61 s old.
+! BEHIND: db3 has not acknowledged 1 entries from db2; the oldest is 5 s old.
+! NO ANSWER: db4 (no answer in time). Their values are shown as `?`.";
     assert_eq!(shown(&view, None), expected);
 }
 
 #[test]
-fn messages_of_who_did_not_answer_are_not_counted_as_none() {
+fn traffic_of_unresponsive_server_is_unknown_not_zero() {
     let mut view = view(3);
     let tally = |messages, bytes| Tally { messages, bytes };
     let tallies = |messages, bytes| Tallies {
@@ -182,21 +184,21 @@ fn messages_of_who_did_not_answer_are_not_counted_as_none() {
     ]);
     let text = shown(&view, None);
     let expected = "\
-messages sent, as the sender counts them: messages/bytes
+messages sent, counted by the sender: messages/bytes
 FROM \\ TO     db1       db2       db3
                         AWAY    silent
 db1            \\     1.2M/9.8G    0/0
 db2        999/1.0k      \\         ?
 db3            ?         ?         \\
 
-messages received, as the receiver counts them
+messages received, counted by the receiver
 FROM \\ TO     db1      db2     db3
                       AWAY   silent
 db1            \\     1.2M/9     ?
 db2        999/1.0k     \\       ?
 db3          5/60       ?       \\
 
-links since the start/messages waiting to be sent/dropped with a link
+links established/messages queued/messages dropped
 FROM \\ TO   db1    db2     db3
                    AWAY  silent
 db1          \\    3/2/0   0/2/0
@@ -206,13 +208,13 @@ db3          ?      ?       \\
 KIND     SENT  BYTES  RECEIVED  BYTES
 entries  1.2M   9.8G    1.2M     1.0k
 
-! AWAY: db2. Still counted and awaited; `quorate server remove NAME` ends that.
-! NO ANSWER: db3 (no answer in time). What they would tell is shown as `?`.";
+! AWAY: db2. Still counted towards the quorum; use `quorate server remove NAME` if gone permanently.
+! NO ANSWER: db3 (no answer in time). Their values are shown as `?`.";
     assert_eq!(text, expected);
 }
 
 #[test]
-fn numbers_and_times_keep_the_digits_that_tell_something() {
+fn numbers_and_times_are_abbreviated() {
     let numbers = [0, 999, 1_000, 9_999, 10_000, 999_999, 1_000_000, u64::MAX];
     assert_eq!(numbers.map(short), ["0", "999", "1.0k", "9.9k", "10k", "999k", "1.0M", "18E"]);
     let times = [0, 9, 850, 1_000, 9_999, 10_000, 61_000_000];
