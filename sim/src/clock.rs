@@ -1,25 +1,25 @@
-//! A host's clock: it starts anywhere, runs a little too fast or too slow, and may jump ahead.
+//! A host's simulated clock, which has an arbitrary offset, drifts, and may jump forward.
 
 use quorate_core::Time;
 
-/// 32 binary places.
+/// The value 1 in fixed point with 32 fractional bits.
 const ONE: u64 = 1 << 32;
 
-/// Local time as a piecewise linear function of the world's time; never goes back.
+/// Local time as a monotonic, piecewise linear function of global simulated time ("world time").
 #[derive(Clone, Debug)]
 pub struct Clock {
-    /// World time at the start of this piece, in nanoseconds.
+    /// World time at the start of the current linear segment, in nanoseconds.
     base_world: u64,
-    /// Local time there.
+    /// Local time at the start of the current segment.
     base_local: u64,
-    /// Local nanoseconds in a world nanosecond, in units of 2^-32.
+    /// Local nanoseconds per world nanosecond, in units of 2^-32.
     rate: u64,
-    /// The inverse of `rate`, a little too small at most.
+    /// The inverse of `rate`, rounded down.
     inverse: u64,
 }
 
 impl Clock {
-    /// A clock that shows `offset` when the world begins and gains `ppm` millionths.
+    /// Creates a clock that reads `offset` at world time 0 and drifts by `ppm` parts per million.
     #[must_use]
     pub fn new(offset: u64, ppm: i32) -> Self {
         let mut clock = Self { base_world: 0, base_local: offset, rate: ONE, inverse: ONE };
@@ -27,14 +27,14 @@ impl Clock {
         clock
     }
 
-    /// What the clock shows at world time `now`.
+    /// The local time at world time `now`.
     #[must_use]
     pub fn local(&self, now: u64) -> Time {
         let passed = (u128::from(now - self.base_world) * u128::from(self.rate)) >> 32;
         Time(self.base_local + u64::try_from(passed).unwrap_or(u64::MAX / 2))
     }
 
-    /// The first world time at which the clock shows `local` or more.
+    /// The earliest world time at which the clock reads at least `local`.
     #[must_use]
     pub fn world(&self, local: Time) -> u64 {
         let ahead = local.0.saturating_sub(self.base_local);
@@ -42,9 +42,9 @@ impl Clock {
         let mut world =
             self.base_world.saturating_add(u64::try_from(guess).unwrap_or(u64::MAX / 2));
         if ahead > u64::MAX / 4 {
-            return u64::MAX; // A timer in the far future: never.
+            return u64::MAX; // A timer this far ahead never fires.
         }
-        // The inverse is rounded down: the guess is early by a little, never late.
+        // The inverse is rounded down, so the guess may be slightly early but never late.
         loop {
             let shown = self.local(world);
             if shown >= local {
@@ -54,7 +54,7 @@ impl Clock {
         }
     }
 
-    /// From `now` on the clock gains `ppm` millionths.
+    /// Sets the drift to `ppm` parts per million from `now` on.
     pub fn set_rate(&mut self, now: u64, ppm: i32) {
         self.base_local = self.local(now).0;
         self.base_world = now;
@@ -64,7 +64,7 @@ impl Clock {
             u64::try_from(u128::from(ONE) * u128::from(ONE) / u128::from(self.rate)).unwrap_or(ONE);
     }
 
-    /// The clock jumps ahead by so many nanoseconds, as after a suspension.
+    /// Moves the clock forward by `ahead` nanoseconds, as after a system suspend.
     pub fn jump(&mut self, now: u64, ahead: u64) {
         self.base_local = self.local(now).0 + ahead;
         self.base_world = now;
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_timer_is_due_at_the_first_moment_the_clock_shows_it() {
+    fn world_time_is_the_earliest_to_reach_a_local_time() {
         for ppm in [-500_000, -200, 0, 1, 37, 200, 250_000] {
             let clock = Clock::new(123_456_789, ppm);
             for ahead in [0, 1, 999, 100_000_000, 7_777_777_777, 3_600_000_000_000] {
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn local_time_never_goes_back() {
+    fn local_time_is_monotonic() {
         let mut clock = Clock::new(0, 0);
         let mut last = Time::ZERO;
         for step in 0..1_000_u64 {

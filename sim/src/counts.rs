@@ -1,28 +1,28 @@
-//! How often things happened in a run.
+//! Event counters of a run. Campaigns use them to verify that every kind of event is exercised.
 
 use std::collections::BTreeMap;
 
 macro_rules! counts {
     ($($(#[$doc:meta])* $variant:ident = $name:literal,)*) => {
-        /// Something that is counted.
+        /// A kind of event that is counted.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Count {
             $($(#[$doc])* $variant,)*
         }
 
         impl Count {
-            /// All of them, with their names.
+            /// All counters with their names.
             pub const ALL: &'static [(Self, &'static str)] = &[$((Self::$variant, $name),)*];
         }
     };
 }
 
 counts! {
-    /// A datagram was handed to a host.
+    /// A datagram was delivered to a host.
     Datagrams = "datagrams",
-    /// A datagram was lost, cut or changed on its way.
-    DatagramsHurt = "datagrams-hurt",
-    /// A packet was handed to a host.
+    /// A datagram was lost or corrupted in transit.
+    DatagramsHurt = "datagrams-damaged",
+    /// A packet was delivered to a host.
     Packets = "packets",
     /// A link came up.
     Links = "links",
@@ -30,57 +30,57 @@ counts! {
     Resets = "resets",
     /// A handshake was refused.
     Refusals = "refusals",
-    /// A batch of operations became durable.
+    /// A batch of storage operations became durable.
     Syncs = "syncs",
     /// A process was started.
     Starts = "starts",
     /// A process was killed.
     Crashes = "crashes",
-    /// A process was killed with writes outstanding.
+    /// A process was killed with writes pending.
     CrashesWithWrites = "crashes-with-writes",
-    /// A process was stopped for a while.
+    /// A process was paused.
     Pauses = "pauses",
     /// A partition began.
     Partitions = "partitions",
-    /// An old copy of a disk was put back.
+    /// A data directory was rolled back to an old backup.
     Restores = "restores",
-    /// A copy of a disk was started on a second host.
+    /// A clone of a data directory was started on a second host.
     Clones = "clones",
     /// A disk was wiped.
     Wipes = "wipes",
-    /// An operator recovered a survivor of a lost quorum.
+    /// An operator ran an unsafe recovery after a loss of quorum.
     Recoveries = "recoveries",
-    /// A disk failed for writing.
+    /// A disk stopped accepting writes.
     DiskFailures = "disk-failures",
-    /// An operator's command was given.
+    /// An operator command was issued.
     Commands = "commands",
-    /// An operator's command was acknowledged.
+    /// An operator command was acknowledged.
     Acknowledged = "acknowledged",
-    /// A node became a leader.
+    /// A node became leader of the configuration log.
     Elections = "elections",
-    /// A node became a leader under a joint membership.
+    /// A node became leader of the configuration log under a joint membership.
     ElectionsJoint = "elections-joint",
-    /// A leader was elected, or an entry committed, by exactly half and the tie-breaker.
+    /// An election or commit was decided by exactly half of the voters, including the tie-breaker.
     TieBreaks = "tie-breaks",
-    /// A leader advanced its commit index.
+    /// A leader advanced the commit index of the configuration log.
     Commits = "commits",
-    /// A node cut back its log.
+    /// A node truncated its configuration log.
     Truncations = "truncations",
-    /// A membership was reverted by that.
+    /// A truncation reverted a membership change.
     MembershipsReverted = "memberships-reverted",
-    /// A snapshot replaced a log.
+    /// A snapshot replaced a node's configuration log.
     SnapshotsInstalled = "snapshots-installed",
-    /// A log was compacted.
+    /// A configuration log was compacted.
     Compactions = "compactions",
-    /// A cluster was founded.
-    Foundings = "foundings",
+    /// A cluster was bootstrapped.
+    Foundings = "bootstraps",
     /// A server was removed from the configuration.
     Removals = "removals",
-    /// A cluster dissolved into another.
+    /// A node stopped because its cluster dissolved into another.
     Dissolutions = "dissolutions",
-    /// A cluster of one server ended, and brings its databases to another.
-    Bringings = "bringings",
-    /// What was brought became the content of a shard.
+    /// A single-server cluster dissolved in order to import its databases into another.
+    Bringings = "dissolutions-for-import",
+    /// An imported database file became the copy of a shard.
     Imports = "imports",
     /// A written shard was archived by a server that met another cluster during start-up.
     ArchivedAtStartup = "archived-at-startup",
@@ -88,179 +88,179 @@ counts! {
     ArchivedUnwritten = "archived-unwritten",
     /// A shard was archived by `quorate merge`.
     ArchivedOnRequest = "archived-on-request",
-    /// A node ended as a stale one.
+    /// A node stopped because its data directory was stale.
     StaleDisks = "stale-disks",
-    /// A node stopped in good order.
+    /// A node shut down gracefully.
     Leaves = "leaves",
     /// A node noticed that it had been paused.
     PausesNoticed = "pauses-noticed",
-    /// A node said that there was no quorum.
+    /// A node reported a loss of quorum.
     NoQuorums = "no-quorums",
-    /// A node said that another cluster has databases too.
+    /// A node reported a split: another cluster also has databases.
     Splits = "splits",
-    /// A full sweep of the checks was made.
+    /// A full sweep of the invariants ran.
     Sweeps = "sweeps",
-    /// A transaction was given to a node by a client.
+    /// A client sent a request to a node.
     Requests = "requests",
-    /// It was done.
+    /// A request succeeded.
     RequestsDone = "requests-done",
-    /// All copies were compared.
+    /// All copies of a shard were compared.
     Comparisons = "comparisons",
-    /// It was refused for lack of a quorum.
+    /// A request was rejected for lack of a quorum.
     RequestsNoQuorum = "requests-no-quorum",
-    /// It was done on fewer copies than asked for.
+    /// A write was committed on fewer copies than its write quorum.
     RequestsBelowQuorum = "requests-below-quorum",
-    /// What became of it was not known.
+    /// A request ended with an unknown outcome.
     RequestsUnknown = "requests-unknown",
-    /// It was not done for another reason.
+    /// A request failed for another reason.
     RequestsFailed = "requests-failed",
-    /// A node that waited for what it had answered before, in vain, answered with what it had.
-    ShownGivenUp = "shown-given-up",
+    /// A read timed out waiting for the node's read watermark and was served from older state.
+    ShownGivenUp = "read-watermarks-dropped",
     /// A client opened a session.
     SessionsOpened = "sessions-opened",
-    /// A client was told that its session was not known any more.
+    /// A request failed because its session had expired.
     SessionsExpired = "sessions-expired",
-    /// What had never been sent before was sent in another session then.
+    /// An operation that had not been executed was moved to a new session.
     SessionsRenewed = "sessions-renewed",
-    /// A request was sent again that had no final answer.
-    AttemptsAgain = "attempts-again",
-    /// It was sent again while an earlier attempt was under way.
+    /// A request without a final reply was retried.
+    AttemptsAgain = "session-retries",
+    /// A request was retried while an earlier attempt was in flight.
     AttemptsRaced = "attempts-raced",
-    /// It was sent once more after its final answer.
+    /// A duplicate of a request was sent after its final reply.
     DuplicatesLate = "duplicates-late",
-    /// A request that had its final answer was answered once more, by what the session remembers.
-    AnswersAgain = "answers-again",
-    /// It was told that its answer was let go of.
+    /// A duplicate request was answered from the session's stored reply.
+    AnswersAgain = "replies-repeated",
+    /// A duplicate request found that its stored reply had been discarded.
     AnswersSuperseded = "answers-superseded",
-    /// What became of an operation in a session stayed unknown.
-    OnceUnknown = "once-unknown",
-    /// A full copy was received that brought sessions.
+    /// The outcome of an operation in a session remained unknown.
+    OnceUnknown = "session-outcomes-unknown",
+    /// A full sync transferred a copy that contained sessions.
     SessionsCopied = "sessions-copied",
-    /// A client was told that an interactive transaction is open.
+    /// An interactive transaction began.
     InteractiveBegun = "interactive-begun",
-    /// It was told that it is done.
+    /// An interactive transaction committed.
     InteractiveFinished = "interactive-finished",
-    /// It was told that it is undone, as it had asked for.
+    /// An interactive transaction was rolled back at the client's request.
     InteractiveAbandoned = "interactive-abandoned",
-    /// It was told that it is lost.
+    /// An interactive transaction was lost.
     InteractiveLost = "interactive-lost",
-    /// One of a client that fails over is done.
+    /// An interactive transaction of a failover client committed.
     ClientTransactionsDone = "client-transactions-done",
-    /// Those of clients that fail over were lost, and the clients told so.
+    /// An interactive transaction of a failover client was lost.
     ClientTransactionsLost = "client-transactions-lost",
-    /// An application asked its client for something.
+    /// An application submitted a request to its failover client.
     ClientRequests = "client-requests",
-    /// It was done.
+    /// A failover client's request succeeded.
     ClientDone = "client-done",
-    /// What became of it was not known.
+    /// A failover client's request ended with an unknown outcome.
     ClientUnknown = "client-unknown",
-    /// It was not done in its time.
+    /// A failover client's request timed out without being applied.
     ClientTimedOut = "client-timed-out",
-    /// Too many were under way.
+    /// A failover client rejected a request because too many were in flight.
     ClientBusy = "client-busy",
-    /// It was done on fewer copies than asked for.
+    /// A failover client's write was committed on fewer copies than its write quorum.
     ClientBelowQuorum = "client-below-quorum",
-    /// It was refused.
+    /// A failover client's request failed for another reason.
     ClientFailed = "client-failed",
-    /// A client's connection was taken by a host.
+    /// A host accepted a client connection.
     ClientConnections = "client-connections",
-    /// A dial of a client came to nothing.
+    /// A client's dial failed.
     ClientDialsFailed = "client-dials-failed",
     /// A client's connection broke.
     ClientConnectionsLost = "client-connections-lost",
-    /// Something of a client came to a process that was stopped.
+    /// A client's connection or message arrived at a paused process.
     ClientFrozen = "client-at-a-stopped-process",
-    /// Something came to a client over a connection that it had closed.
+    /// A message reached a client on a connection that it had closed.
     ClientLate = "client-late-messages",
-    /// A client went on with another server.
+    /// A client failed over to another server.
     ClientSwitches = "client-switches",
-    /// It sent again, over another connection, what it had sent in a session.
+    /// A client resent a session request on another connection.
     ClientReplays = "client-replays",
-    /// It asked for a session, and had had one.
-    ClientSessionsAgain = "client-sessions-again",
-    /// It took over a layout, or a part of one.
+    /// A client requested a session after having requested one before.
+    ClientSessionsAgain = "client-sessions-reopened",
+    /// A client adopted all or part of a layout.
     ClientLayouts = "client-layouts-merged",
-    /// It was told of copies that are not whole, or that all are by now.
-    ClientCopies = "client-copies-told",
-    /// It was told of a version that was older than the one it knew.
+    /// A client received an update on which copies are unhealthy.
+    ClientCopies = "client-copy-reports",
+    /// A client received a layout older than the one it had.
     ClientLayoutsOlder = "client-layouts-older",
-    /// The history of a register was judged.
+    /// A register's history was checked for linearizability.
     HistoriesJudged = "histories-judged",
-    /// The history of a register was not judged, for its shard was replaced.
+    /// A register's history was skipped because its shard was restored or replaced.
     HistoriesSkipped = "histories-skipped",
-    /// A batch of transactions was given to an engine.
+    /// An engine received a batch of transactions.
     Batches = "batches",
     /// A node became the leader of a shard's log.
     ShardElections = "shard-elections",
     /// A leader advanced the commit index of a shard's log.
     ShardCommits = "shard-commits",
-    /// The log of a shard was cut back.
+    /// A shard's log was truncated.
     ShardTruncations = "shard-truncations",
     /// The membership of a shard's log changed.
     ShardMemberships = "shard-memberships",
-    /// A call of an engine failed.
+    /// An engine call failed.
     EngineFaults = "engine-faults",
-    /// A commit of an engine failed.
+    /// An engine commit failed.
     CommitsFailed = "commits-failed",
-    /// A power failure took commits back from a copy.
+    /// A copy lost unsynced commits.
     CommitsLost = "commits-lost",
-    /// The files of a copy were damaged.
-    CopiesRotten = "copies-rotten",
-    /// A copy of another shard was put in the place of one.
+    /// The file of a copy was corrupted.
+    CopiesRotten = "copies-corrupted",
+    /// The file of a copy was replaced by that of another shard.
     CopiesMisplaced = "copies-misplaced",
-    /// Entries of a log rotted on a disk.
-    LogsRotten = "logs-rotten",
-    /// A node was told that part of its log is unreadable, and came back as another.
-    Renewals = "renewals",
-    /// A client that no server knows was told so.
-    StrangersRefused = "strangers-refused",
-    /// Somebody who lay in ambush struck.
-    Ambushes = "ambushes",
+    /// Log entries were corrupted on a disk.
+    LogsRotten = "logs-corrupted",
+    /// A node with an unreadable log was replaced by a new one.
+    Renewals = "node-replacements",
+    /// A client with an unknown user was refused.
+    StrangersRefused = "unknown-users-refused",
+    /// A fault was triggered by a coverage mark.
+    Ambushes = "triggers",
     /// Entries of a shard's log were read from a disk.
     LogReads = "log-reads",
-    /// Every server told what it has measured.
-    Measured = "measured",
-    /// Some servers told what they have measured, and others did not answer.
-    MeasuredInPart = "measured-in-part",
+    /// All servers answered a statistics request.
+    Measured = "stats-complete",
+    /// Only some servers answered a statistics request.
+    MeasuredInPart = "stats-partial",
     /// The log of a shard was compacted.
     ShardCompactions = "shard-compactions",
-    /// The log of a shard began anew behind a full copy.
+    /// A shard's log was reset to the position of a full sync.
     CopiesInstalled = "copies-installed",
-    /// A full copy was received.
+    /// A full sync was received completely.
     FullCopies = "full-copies",
-    /// A copy was let come online.
+    /// An owner requested `ONLINE` status for a copy.
     Grants = "grants",
-    /// The content of a shard was kept as a file.
+    /// A shard was backed up to a file.
     Backups = "backups",
-    /// A file was given to a node, to be the content of a shard.
+    /// A restore from a file was requested.
     ContentRestores = "content-restores",
-    /// It became that.
+    /// A restore succeeded.
     ContentRestored = "content-restored",
-    /// It took its place beside a copy.
+    /// A restored file was installed as a copy.
     ContentPlaced = "content-placed",
-    /// A process died while a part of a full copy was written.
+    /// A process crashed while writing a chunk of a full sync.
     CrashesReceiving = "swap-crashes-receiving",
-    /// While the whole file was synced and given its name.
+    /// A process crashed while syncing and renaming the new copy.
     CrashesFinishing = "swap-crashes-finishing",
-    /// When it bore its name, and the node did not know.
+    /// A process crashed after renaming the new copy, before the node was notified.
     CrashesPlaced = "swap-crashes-placed",
-    /// While the record that names it was outstanding.
+    /// A process crashed while the record that makes the new copy live was pending.
     CrashesRecording = "swap-crashes-recording",
-    /// When the record was durable, and the node did not know.
+    /// A process crashed after that record was durable, before the node was notified.
     CrashesRecorded = "swap-crashes-recorded",
-    /// While it was opened.
+    /// A process crashed while opening the new copy.
     CrashesOpening = "swap-crashes-opening",
-    /// While the other one was put away.
+    /// A process crashed while archiving the old copy.
     CrashesTidying = "swap-crashes-tidying",
-    /// Files that were put away lay where they had lain after a power failure.
-    NamesLost = "names-lost",
-    /// A write was taken by every node of a shard's cluster after the last fault.
+    /// A crash undid the unsynced rename of archived files.
+    NamesLost = "renames-lost",
+    /// A probe write succeeded after the last fault.
     Probes = "probes",
     /// A read in a snapshot was compared with the first one.
     SnapshotReads = "snapshot-reads",
 }
 
-/// All counts of a run.
+/// The values of all counters in a run.
 #[derive(Clone, Debug)]
 pub struct Counts([u64; Count::ALL.len()]);
 
@@ -271,18 +271,18 @@ impl Default for Counts {
 }
 
 impl Counts {
-    /// It happened once more.
+    /// Increments a counter.
     pub fn add(&mut self, count: Count) {
         self.0[count as usize] += 1;
     }
 
-    /// How often it happened.
+    /// The value of a counter.
     #[must_use]
     pub fn of(&self, count: Count) -> u64 {
         self.0[count as usize]
     }
 
-    /// By name.
+    /// All counter values by name.
     #[must_use]
     pub fn by_name(&self) -> BTreeMap<String, u64> {
         Count::ALL.iter().map(|(count, name)| ((*name).to_owned(), self.of(*count))).collect()

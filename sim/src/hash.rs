@@ -1,4 +1,4 @@
-//! One rolling hash over everything that happens: two runs of a seed must agree in it.
+//! A rolling hash over all events, used to verify that two runs of a seed are identical.
 
 /// Folds one word into a hash.
 #[must_use]
@@ -19,42 +19,43 @@ pub fn mix_bytes(mut hash: u64, bytes: &[u8]) -> u64 {
     mix(hash, bytes.len() as u64)
 }
 
-/// The hash of a run after each of its events, or only after the last.
+/// The rolling hash of a run. It can record its value after each event or compare it with a
+/// recording.
 #[derive(Debug, Default)]
 pub struct Fingerprint {
     hash: u64,
     events: u64,
-    /// After each event, when asked for.
+    /// The hash after each event, if recording.
     record: Option<Vec<u64>>,
-    /// What an earlier run of the same seed recorded, and the first event that differed from it.
+    /// The hashes recorded by an earlier run of the same seed, if comparing.
     expected: Option<Vec<u64>>,
     differs_at: Option<u64>,
 }
 
 impl Fingerprint {
-    /// Remembers the hash after each event, to compare another run with.
+    /// Creates a fingerprint that records the hash after each event.
     #[must_use]
     pub fn recording() -> Self {
         Self { record: Some(Vec::new()), ..Self::default() }
     }
 
-    /// Compares each event with what an earlier run recorded.
+    /// Creates a fingerprint that compares each event with an earlier recording.
     #[must_use]
     pub fn comparing(expected: Vec<u64>) -> Self {
         Self { expected: Some(expected), ..Self::default() }
     }
 
-    /// Folds one word of the event that is under way.
+    /// Hashes one word of the current event.
     pub fn word(&mut self, word: u64) {
         self.hash = mix(self.hash, word);
     }
 
-    /// Folds bytes of the event that is under way.
+    /// Hashes bytes of the current event.
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.hash = mix_bytes(self.hash, bytes);
     }
 
-    /// The event has ended.
+    /// Ends the current event.
     pub fn end_event(&mut self) {
         self.events += 1;
         if let Some(record) = &mut self.record {
@@ -68,13 +69,13 @@ impl Fingerprint {
         }
     }
 
-    /// How many events there were.
+    /// The number of events so far.
     #[must_use]
     pub fn events(&self) -> u64 {
         self.events
     }
 
-    /// The hash of all so far.
+    /// The hash of everything so far.
     #[must_use]
     pub fn hash(&self) -> u64 {
         self.hash
@@ -87,7 +88,7 @@ impl Fingerprint {
         self.differs_at.or_else(|| shorter.then_some(self.events))
     }
 
-    /// What was recorded.
+    /// The recorded hashes, one per event.
     #[must_use]
     pub fn into_record(self) -> Vec<u64> {
         self.record.unwrap_or_default()
@@ -107,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_event_that_differs_is_named() {
+    fn reports_the_first_differing_event() {
         let record = run(&[1, 2, 3, 4], Fingerprint::recording()).into_record();
         let same = run(&[1, 2, 3, 4], Fingerprint::comparing(record.clone()));
         assert_eq!(same.differs_at(), None);

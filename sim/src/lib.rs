@@ -1,15 +1,16 @@
-//! The simulator: a seeded world that drives real [`quorate_core::Node`]s and attacks them.
+//! A deterministic simulator that runs real [`quorate_core::Node`]s under fault injection.
 //!
 //! ```text
 //! seed -> Plan (which faults exist, rates, hosts) -> schedule (faults in time) -> World -> Report
 //! ```
 //!
-//! The world holds hosts (a clock, a directory on a disk, a process), a network of datagrams and
-//! streams, and one queue of events. After every event the checks look at what was written, sent
-//! and decided; at the end of the schedule every fault is healed and the nodes must become one
-//! healthy cluster by a deadline, or there must be a reason that has a name.
+//! The world contains hosts (each with a clock, a data directory and a process), a network of
+//! datagrams and streams, and a single event queue. After every event, the safety checks inspect
+//! what was written, sent and committed. When the schedule ends, all faults are healed, and the
+//! nodes must converge to one healthy cluster by a deadline unless a known reason prevents it.
 //!
-//! One thread, one queue, no clock and no map with a random order: a seed is a run, bit for bit.
+//! The simulator is single-threaded and uses neither the wall clock nor randomly ordered maps, so a
+//! seed reproduces its run bit for bit.
 #![forbid(unsafe_code)]
 
 pub mod checks;

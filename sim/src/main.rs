@@ -1,4 +1,4 @@
-//! The simulator's command line: see [`quorate_sim`].
+//! The `quorate-sim` binary. See [`quorate_sim`] for an overview.
 
 use std::process::ExitCode;
 

@@ -1,9 +1,9 @@
-//! Hosts that send each other messages and do nothing else: what a world costs without its nodes and
+//! A benchmark of the simulator's event loop: hosts only exchange messages, without nodes or
 //! checks.
 //!
-//! Queue, streams, clocks, random streams and the hash over everything are those of [`crate::world`], and
-//! each event takes the same way through them; in the place of a node is a counter. So it can stand
-//! beside simulators that have no nodes: `quorate-sim bench --beside-madsim`.
+//! It uses the same queue, streams, clocks, RNGs and event hash as [`crate::world`], with a counter
+//! in place of each node. That makes it comparable with general-purpose simulators; see
+//! `quorate-sim bench --beside-madsim`.
 
 use bytes::Bytes;
 use quorate_core::{LinkId, NodeId, Time};
@@ -16,27 +16,27 @@ use crate::queue::Queue;
 use crate::random::{Dice, Stream};
 use crate::world::{NEVER, RunRef, What, first_due};
 
-/// What is to be done.
+/// The parameters of the benchmark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Job {
-    /// How many hosts, at most [`HOSTS_MAX`].
+    /// The number of hosts, at most [`HOSTS_MAX`].
     pub hosts: usize,
-    /// How long a message is, in bytes: eight at least.
+    /// The message size in bytes. Sizes below 8 are rounded up.
     pub bytes: usize,
-    /// How often each host sends one to each other host, in milliseconds.
+    /// The interval at which each host sends to every other host, in milliseconds.
     pub every_ms: u64,
-    /// For how long, in milliseconds.
+    /// The simulated duration in milliseconds.
     pub for_ms: u64,
 }
 
 impl Job {
-    /// How often each host sends.
+    /// The number of rounds that each host sends.
     #[must_use]
     pub fn rounds(&self) -> u64 {
         self.for_ms / self.every_ms.max(1)
     }
 
-    /// How many messages that makes.
+    /// The total number of messages.
     #[must_use]
     pub fn messages(&self) -> u64 {
         let hosts = self.hosts as u64;
@@ -44,39 +44,39 @@ impl Job {
     }
 }
 
-/// What has become of it.
+/// The result of the benchmark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Done {
-    /// How many messages have arrived.
+    /// The number of delivered messages.
     pub arrived: u64,
-    /// How long that took in the world, in nanoseconds.
+    /// The simulated duration in nanoseconds.
     pub simulated_ns: u64,
-    /// The hash of every event and every draw.
+    /// The hash of every event and every random draw.
     pub hash: u64,
 }
 
-/// One host, with what is there in place of a node.
+/// A host that sends and counts messages instead of running a node.
 #[derive(Debug)]
 struct Messenger {
     clock: Clock,
     links: Vec<LinkId>,
-    /// When it sends next, by its clock, and when that is in the world.
+    /// When the next round is due, in local time and in world time.
     next: Option<(Time, u64)>,
-    /// How many rounds it has sent.
+    /// The number of rounds sent.
     rounds: u64,
-    /// What it has received: how many, and the sum of the numbers in them.
+    /// The number of messages received and the sum of their round numbers.
     received: (u64, u64),
 }
 
 impl Messenger {
-    /// It sends next so long after that moment of its clock.
+    /// Schedules the next round `ms` milliseconds after the local time `after`.
     fn wait(&mut self, after: Time, ms: u64) {
         let next = Time(after.0 + ms * MS);
         self.next = Some((next, self.clock.world(next)));
     }
 }
 
-/// The hosts and what is between them.
+/// The hosts, network and event queue of the benchmark.
 #[derive(Debug)]
 pub struct Messengers {
     job: Job,
@@ -91,8 +91,7 @@ pub struct Messengers {
 }
 
 impl Messengers {
-    /// The world of `seed`, in which every host is about to dial those before it. A message is under way
-    /// for one to ten milliseconds.
+    /// Sets up the benchmark, with every host dialing those before it. Messages take 1 to 10 ms.
     #[must_use]
     pub fn new(seed: u64, job: Job) -> Self {
         let calm = Plan::calm(seed, job.hosts, job.for_ms);
@@ -131,7 +130,7 @@ impl Messengers {
         }
     }
 
-    /// Lets everything happen.
+    /// Runs the benchmark to completion.
     pub fn run(&mut self) -> Done {
         while self.step() {}
         Done {
@@ -141,7 +140,7 @@ impl Messengers {
         }
     }
 
-    /// One event, as in a world; false once nothing is to come.
+    /// Processes one event. Returns false when none are left.
     fn step(&mut self) -> bool {
         let (host, timer) = first_due(&self.due[..self.hosts.len()]);
         let event = self.queue.next_at().unwrap_or(NEVER);
@@ -180,7 +179,7 @@ impl Messengers {
                 }
                 self.reset_timer(by.host);
             }
-            // There are no faults here.
+            // The benchmark injects no faults.
             _ => {}
         }
     }
@@ -195,7 +194,7 @@ impl Messengers {
         self.reset_timer(by.host);
     }
 
-    /// It is time to send to everybody.
+    /// Sends one round of messages to all peers.
     fn timer(&mut self, host: usize) {
         self.due[host] = NEVER;
         let held = &mut self.hosts[host];
@@ -214,7 +213,7 @@ impl Messengers {
         self.reset_timer(host);
     }
 
-    /// As after each input of a node.
+    /// Recomputes a host's timer, as the simulator does after each input to a node.
     fn reset_timer(&mut self, host: usize) {
         let Some((_, due)) = self.hosts[host].next else {
             self.due[host] = NEVER;
@@ -241,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_is_a_run() {
+    fn same_seed_gives_the_same_run() {
         let run = |seed| Messengers::new(seed, JOB).run();
         assert_eq!(run(1), run(1));
         assert_ne!(run(1).hash, run(2).hash);

@@ -1,59 +1,59 @@
-//! What became of a run.
+//! The result of a run: its report and any invariant violation.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// An invariant that was broken.
+/// A violated invariant.
 #[derive(Clone, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 #[error("{invariant}: {detail}")]
 pub struct Violation {
-    /// Which: a short name that stays the same, so that failures can be counted by it.
+    /// The invariant's stable name, by which failures are grouped.
     pub invariant: String,
-    /// Who did what.
+    /// A description of the violation, with the nodes and values involved.
     pub detail: String,
 }
 
 impl Violation {
-    /// The violation of `invariant`.
+    /// Creates a violation of `invariant`.
     #[must_use]
     pub fn new(invariant: &str, detail: impl Into<String>) -> Self {
         Self { invariant: invariant.to_owned(), detail: detail.into() }
     }
 }
 
-/// What a check says.
+/// The result of an invariant check.
 pub type Verdict = Result<(), Violation>;
 
-/// A run from its beginning to its end, or to the first violation.
+/// The report of a run, which ends early at the first violation.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Report {
-    /// Of which seed.
+    /// The seed of the run.
     pub seed: u64,
-    /// How many events happened.
+    /// The number of events processed.
     pub events: u64,
-    /// How long the run took in the world's time, in milliseconds.
+    /// The simulated duration in milliseconds.
     pub simulated_ms: u64,
     /// The hash of every event and every random draw.
     pub hash: u64,
     /// The first violation, if there was one.
     pub violation: Option<Violation>,
-    /// When it happened in the world's time, in nanoseconds.
+    /// The simulated time of the violation, in nanoseconds.
     pub violated_at: u64,
-    /// How long after the last fault the world had converged, in milliseconds.
+    /// The time from the end of faults to convergence, in milliseconds.
     pub converged_ms: Option<u64>,
-    /// Why the world did not converge to one healthy cluster, by name, where that is no failure.
+    /// The known, acceptable reasons why the run did not end in one healthy cluster.
     pub reasons: BTreeMap<String, u32>,
-    /// How often rare things happened: a campaign in which one never does has proved little.
+    /// The event counters. A campaign in which one stays at zero has a coverage gap.
     pub counts: BTreeMap<String, u64>,
-    /// How often core came to the states that it marks ([`quorate_core::marks`]).
+    /// How often each of core's coverage marks ([`quorate_core::marks`]) was reached.
     #[serde(default)]
     pub marks: BTreeMap<String, u64>,
 }
 
 impl Report {
-    /// Whether the run is without fault.
+    /// Whether the run violated no invariant.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         self.violation.is_none()

@@ -1,7 +1,7 @@
-//! What will happen, in the order of (time, sequence).
+//! The event queue, ordered by time and then by insertion.
 //!
-//! The heap holds small keys; what they stand for lies in a slab whose places are used again, so
-//! that sifting moves 24 bytes and a run in its stride allocates nothing.
+//! The heap holds only 24-byte keys. The events live in a slab whose slots are reused, so sifting
+//! is cheap and the queue does not allocate in the steady state.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -13,7 +13,7 @@ struct Key {
     place: u32,
 }
 
-/// A queue of events in time.
+/// A priority queue of timed events.
 #[derive(Debug)]
 pub struct Queue<E> {
     heap: BinaryHeap<Reverse<Key>>,
@@ -29,10 +29,10 @@ impl<E> Default for Queue<E> {
 }
 
 impl<E> Queue<E> {
-    /// Adds an event; of two at the same time the one added first comes first.
+    /// Adds an event. Events with the same time are popped in insertion order.
     ///
     /// # Panics
-    /// With four thousand million events under way at once.
+    /// Panics if more than 2^32 events are queued.
     pub fn push(&mut self, at: u64, event: E) {
         let place = match self.free.pop() {
             Some(place) => {
@@ -61,13 +61,13 @@ impl<E> Queue<E> {
         self.slab[key.place as usize].take().map(|event| (key.at, event))
     }
 
-    /// How many events are to come.
+    /// The number of queued events.
     #[must_use]
     pub fn len(&self) -> usize {
         self.heap.len()
     }
 
-    /// Whether nothing is to come.
+    /// Whether the queue is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.heap.is_empty()
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_come_by_time_and_then_in_the_order_of_their_adding() {
+    fn events_are_ordered_by_time_then_insertion() {
         let mut queue = Queue::default();
         for (at, name) in [(5, 'c'), (1, 'a'), (5, 'd'), (2, 'b'), (5, 'e')] {
             queue.push(at, name);
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn places_are_used_again() {
+    fn slots_are_reused() {
         let mut queue = Queue::default();
         for round in 0..100 {
             queue.push(round, round);

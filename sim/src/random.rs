@@ -1,58 +1,57 @@
-//! Separate streams of random numbers, one for each part of the world.
+//! Independent random number streams, one for each part of the simulation.
 //!
-//! The parts draw from their own streams so that a change of one (another workload, say) leaves
-//! what the others draw as it was. All draws are integers: floating point differs by platform.
+//! Changing one part, such as the workload, therefore does not affect what the others draw. All
+//! draws use integer arithmetic, because floating point results can differ between platforms.
 
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng, SeedableRng};
 
 use crate::hash::mix;
 
-/// Which part of the world draws.
+/// The part of the simulation that a random stream belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u64)]
 pub enum Stream {
-    /// What exists at all: hosts, rates, timings.
+    /// The plan: hosts, rates and timings.
     Plan = 1,
     /// Delays, losses, resets.
     Network = 2,
     /// Sync latencies and what survives a crash.
     Disks = 3,
-    /// Offsets and drifts.
+    /// Clock offsets and drifts.
     Clocks = 4,
-    /// What operators do.
+    /// Operator requests.
     Workload = 5,
-    /// Which faults happen when.
+    /// The kinds and times of faults.
     Faults = 6,
-    /// The seeds handed to the nodes, and their ids.
+    /// The ids and RNG seeds of the nodes.
     Nodes = 7,
-    /// Databases, engines, and their clients: what exists of them at all.
+    /// The plan for databases, engines and direct clients.
     Databases = 8,
     /// Delays and failures of engines.
     Engines = 9,
-    /// What clients do.
+    /// The operations of direct clients.
     Clients = 10,
-    /// Which clients use sessions, and how they send what they send again.
+    /// Session use and retries of direct clients.
     Sessions = 11,
-    /// Clients that go on with another server when one is gone: which there are, what they do, their
-    /// connections and what happens to those.
+    /// Failover clients: their plan, operations, connections and faults.
     Failover = 12,
     /// Join options, and the events that make clusters with conflicting databases merge.
     Merges = 20,
 }
 
-/// One stream.
+/// A seeded random number generator that keeps a hash of all its draws.
 #[derive(Debug)]
 pub struct Dice {
     rng: ChaCha8Rng,
     hash: u64,
 }
 
-/// One in so many: chances are counted in parts per million.
+/// The denominator of probabilities, which are in parts per million.
 pub const MILLION: u32 = 1_000_000;
 
 impl Dice {
-    /// The stream of one part in the world of `seed`.
+    /// Creates the generator for one stream of `seed`.
     #[must_use]
     pub fn new(seed: u64, stream: Stream) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -88,7 +87,8 @@ impl Dice {
         usize::try_from(self.below(len as u64)).unwrap_or(0)
     }
 
-    /// True in `ppm` of a million draws. What never or always happens draws nothing.
+    /// Returns true with a probability of `ppm` per million. Probabilities of 0 and 1 consume no
+    /// randomness.
     pub fn chance(&mut self, ppm: u32) -> bool {
         match ppm {
             0 => false,
@@ -97,20 +97,20 @@ impl Dice {
         }
     }
 
-    /// True once in `n`.
+    /// Returns true with a probability of one in `n`.
     pub fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }
 
-    /// One of `choices`.
+    /// Picks one of `choices` uniformly.
     ///
     /// # Panics
-    /// If there is none.
+    /// Panics if `choices` is empty.
     pub fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.index(choices.len())]
     }
 
-    /// An index, each as likely as its weight says; 0 if all weights are 0.
+    /// Picks an index with probability proportional to its weight, or 0 if all weights are 0.
     pub fn weighted(&mut self, weights: &[u32]) -> usize {
         let total: u64 = weights.iter().map(|w| u64::from(*w)).sum();
         let mut drawn = self.below(total);
@@ -123,13 +123,14 @@ impl Dice {
         0
     }
 
-    /// A duration around `mean` with a long tail: mostly below it, at times eight times as long.
+    /// Draws a long-tailed duration around `mean`: uniform below 1.5 times `mean`, plus up to 8
+    /// times `mean` in one of 16 draws.
     pub fn tailed(&mut self, mean: u64) -> u64 {
         let base = self.below(mean.saturating_mul(3) / 2);
         if self.one_in(16) { base.saturating_add(self.below(mean.saturating_mul(8))) } else { base }
     }
 
-    /// A number that stands for everything drawn so far.
+    /// The hash of all draws so far.
     #[must_use]
     pub fn hash(&self) -> u64 {
         self.hash

@@ -1,4 +1,4 @@
-//! One seed, from its plan to its report.
+//! Entry points that run a seed or a plan and return its report.
 
 use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
@@ -12,10 +12,10 @@ use crate::plan::Plan;
 use crate::trace::Trace;
 use crate::world::World;
 
-/// How a seed is run.
+/// Options for a run.
 #[derive(Debug, Default)]
 pub struct Options {
-    /// What is told of it.
+    /// Where the run's trace goes.
     pub trace: Trace,
 }
 
@@ -24,7 +24,7 @@ thread_local! {
     static QUIET: RefCell<bool> = const { RefCell::new(false) };
 }
 
-/// Panics of a run are findings: they are kept for the report instead of being printed.
+/// Installs a hook that captures panics during a run for the report instead of printing them.
 fn keep_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -39,7 +39,8 @@ fn keep_panics() {
     });
 }
 
-/// Runs a world to its end. An assertion of core that fails is a violation like any other.
+/// Runs a simulation to its end. A panic, such as a failed assertion in core, is reported as a
+/// violation.
 fn run_world(plan: Plan, print: Fingerprint, trace: Trace) -> (Report, Fingerprint, Trace) {
     keep_panics();
     let _before = marks::take();
@@ -64,7 +65,7 @@ fn run_world(plan: Plan, print: Fingerprint, trace: Trace) -> (Report, Fingerpri
     (report, print, trace)
 }
 
-/// Runs a seed once. What was kept of it comes with the report.
+/// Runs a seed once. Returns the report and the trace.
 #[must_use]
 pub fn run(seed: u64, options: Options) -> (Report, Trace) {
     run_plan(Plan::of(seed), options)
@@ -77,13 +78,13 @@ pub fn run_plan(plan: Plan, options: Options) -> (Report, Trace) {
     (report, trace)
 }
 
-/// Runs a seed twice: the same things must happen, event by event.
+/// Runs a seed twice and checks that all events are identical.
 #[must_use]
 pub fn run_twice(seed: u64) -> Report {
     run_plan_twice(Plan::of(seed))
 }
 
-/// Runs a plan twice: the same things must happen, event by event.
+/// Runs a plan twice and checks that all events are identical.
 #[must_use]
 pub fn run_plan_twice(plan: Plan) -> Report {
     let seed = plan.seed;
@@ -91,7 +92,7 @@ pub fn run_plan_twice(plan: Plan) -> Report {
     let record = print.into_record();
     let (mut second, print, _) = run_world(plan, Fingerprint::comparing(record), Trace::default());
     if let Some(event) = print.differs_at() {
-        let detail = format!("two runs of seed {seed} differ first at event {event}");
+        let detail = format!("two runs of seed {seed} first differ at event {event}");
         second.violation = Some(Violation::new("not-deterministic", detail));
     } else if first.hash != second.hash {
         let detail = format!("two runs of seed {seed} differ after their last event");

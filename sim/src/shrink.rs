@@ -1,9 +1,9 @@
-//! From a run that fails to the least that still fails: fewer faults and orders, then fewer hosts, then
-//! fewer clients, then less chance, over and over until nothing more can be left out.
+//! Minimizes a failing run. The shrinker removes scheduled actions, hosts, clients and random
+//! faults, in that order, and repeats until nothing more can be removed.
 //!
-//! Lists are minimised by *ddmin* (Zeller and Hildebrandt, *Simplifying and isolating failure-inducing
-//! input*, 2002). What is left out changes what is drawn afterwards, so that the smaller run is another
-//! one; it counts if it breaks the same invariant.
+//! The schedule is minimized with *ddmin* (Zeller and Hildebrandt, *Simplifying and isolating
+//! failure-inducing input*, 2002). Any removal changes later random draws, so a smaller case is a
+//! different run. It is accepted if it violates the same invariant.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
@@ -12,25 +12,25 @@ use std::time::{Duration, Instant};
 use crate::plan::{CHANCES, Case};
 use crate::{Options, Violation, run_plan};
 
-/// What came of it.
+/// The result of shrinking.
 #[derive(Clone, Debug)]
 pub struct Shrunk {
-    /// The least that was found.
+    /// The smallest failing case found.
     pub case: Case,
-    /// What it breaks.
+    /// The violation that it produces.
     pub violation: Violation,
-    /// How many runs that took.
+    /// The number of runs performed.
     pub runs: u64,
-    /// It was stopped before nothing more could be left out.
+    /// Whether the time limit expired, so that the case may not be minimal.
     pub stopped: bool,
 }
 
-/// How long it may take, and on how many threads.
+/// The time and threads available for shrinking.
 #[derive(Clone, Copy, Debug)]
 pub struct Effort {
-    /// Runs that are tried at once.
+    /// The number of parallel runs.
     pub jobs: NonZeroUsize,
-    /// Nothing new is tried after this.
+    /// The time after which no new run is started.
     pub time: Duration,
 }
 
@@ -47,10 +47,10 @@ fn fails(case: &Case) -> Option<Violation> {
     run_plan(case.plan(), Options::default()).0.violation
 }
 
-/// Shrinks a case. `told` hears of each smaller one, and of how many runs were made.
+/// Shrinks a case. `told` is called with each smaller case and the number of runs so far.
 ///
 /// # Errors
-/// The case does not fail.
+/// Returns a message if the case does not fail.
 pub fn shrink(
     case: Case,
     effort: Effort,
@@ -58,11 +58,11 @@ pub fn shrink(
 ) -> Result<Shrunk, String> {
     let (report, _) = run_plan(case.plan(), Options::default());
     let Some(violation) = report.violation else {
-        return Err(format!("seed {} breaks no invariant", case.seed));
+        return Err(format!("nothing to shrink: seed {} violates no invariant", case.seed));
     };
     let until = Instant::now() + effort.time;
     let mut shrinking = Shrinking { effort, until, runs: 1, best: case, violation, told };
-    // What comes later cannot have been the cause.
+    // Actions after the violation cannot have caused it.
     let at = report.violated_at;
     let mut before = shrinking.best.clone();
     before.schedule.retain(|due| due.at <= at);
@@ -82,7 +82,7 @@ pub fn shrink(
     Ok(Shrunk { case: best, violation, runs, stopped })
 }
 
-/// What is left, each kind by itself.
+/// A signature of the case's size, used to detect progress.
 fn size(case: &Case) -> [usize; 5] {
     let left_out = [&case.without_hosts, &case.without_clients, &case.without_apps];
     let [hosts, clients, apps] = left_out.map(BTreeSet::len);
@@ -94,7 +94,7 @@ impl Shrinking<'_> {
         Instant::now() >= self.until
     }
 
-    /// Takes the first of these that breaks the same invariant.
+    /// Adopts the first candidate that violates the same invariant. Returns whether there was one.
     fn take_first(&mut self, candidates: Vec<Case>) -> bool {
         for some in candidates.chunks(self.effort.jobs.get()) {
             if self.is_over() {
@@ -118,7 +118,7 @@ impl Shrinking<'_> {
         false
     }
 
-    /// *ddmin*: leaves out ever smaller parts.
+    /// Minimizes the schedule with *ddmin*, removing ever smaller chunks.
     fn schedule(&mut self) {
         let mut parts = 2;
         while self.best.schedule.len() > 1 && !self.is_over() {
@@ -143,7 +143,7 @@ impl Shrinking<'_> {
         }
     }
 
-    /// Leaves out one after the other, for as long as any can be.
+    /// Removes items one at a time for as long as the case keeps failing.
     fn each<T>(&mut self, all: &[T], leave_out: impl Fn(&mut Case, &T) -> bool) {
         loop {
             let candidates = all.iter().filter_map(|one| {
@@ -189,7 +189,7 @@ impl Shrinking<'_> {
     }
 }
 
-/// The case as a test in Rust that fails for as long as the invariant is broken.
+/// Formats the case as a Rust test that fails until the bug is fixed.
 #[must_use]
 pub fn as_test(case: &Case, violation: &Violation) -> String {
     let invariant = violation.invariant.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
@@ -213,18 +213,18 @@ mod tests {
         Effort { jobs: NonZeroUsize::new(2).expect("not zero"), time: Duration::from_secs(60) };
 
     #[test]
-    fn a_run_that_does_not_fail_is_not_shrunk() {
+    fn passing_run_cannot_be_shrunk() {
         let said = shrink(Case::of(3, Profile::Swarm), EFFORT, &mut |_, _| {}).unwrap_err();
         assert!(said.contains("seed 3"), "{said}");
     }
 
     #[test]
-    fn a_test_that_is_printed_holds_the_case() {
+    fn printed_test_contains_the_case() {
         let case = Case { schedule: Vec::new(), ..Case::of(3, Profile::Crash) };
         let text = as_test(&case, &Violation::new("two-leaders", "in\nterm 3"));
         assert!(text.starts_with("/// two-leaders: in term 3\n#[test]\nfn seed_3_two_leaders() {"));
         let json = text.split("r#\"").nth(1).and_then(|rest| rest.split("\"#").next());
-        let read = Case::parse(json.expect("it holds one")).expect("it is one");
+        let read = Case::parse(json.expect("the test contains a case")).expect("the case parses");
         assert_eq!((read.seed, read.profile), (3, Profile::Crash));
     }
 }

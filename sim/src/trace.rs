@@ -1,5 +1,5 @@
-//! What is told of a run: nothing, every event as it happens, or the last ones before a failure; and, beside
-//! that, a recording for a page.
+//! Tracing of a run. Trace lines can be disabled, printed as they occur, or kept in a ring buffer
+//! for failure reports. Independently, the run can be recorded for the HTML viewer.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -11,27 +11,22 @@ use quorate_core::wire::{self, Packet};
 
 use crate::view::{Facts, Fate, Lane, Mark, Recording, Told};
 
-/// Where the lines go.
+/// The destination of trace lines.
 #[derive(Debug, Default)]
 enum Lines {
-    /// Nowhere: they are not even made.
+    /// Lines are not even formatted.
     #[default]
     Off,
-    /// To standard output.
+    /// Lines are printed to standard output.
     Print {
-        /// Heartbeats too.
+        /// Whether heartbeats are included.
         heartbeats: bool,
     },
-    /// Only so many are kept.
-    Keep {
-        /// The latest ones.
-        lines: VecDeque<String>,
-        /// How many.
-        max: usize,
-    },
+    /// Only the most recent lines are kept.
+    Keep { lines: VecDeque<String>, max: usize },
 }
 
-/// Who is told of a run; by default nobody.
+/// The trace output of a run. Disabled by default.
 #[derive(Debug, Default)]
 pub struct Trace {
     lines: Lines,
@@ -39,7 +34,7 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// Prints every line; heartbeats too, if they are wanted.
+    /// Prints every line, optionally including heartbeats.
     #[must_use]
     pub fn print(heartbeats: bool) -> Self {
         Self { lines: Lines::Print { heartbeats }, recording: None }
@@ -51,26 +46,26 @@ impl Trace {
         Self { lines: Lines::Keep { lines: VecDeque::new(), max }, recording: None }
     }
 
-    /// Records everything besides.
+    /// Additionally records the run for the HTML viewer.
     #[must_use]
     pub fn recording(self) -> Self {
         Self { recording: Some(Box::default()), ..self }
     }
 
-    /// Whether anybody is told anything at all.
+    /// Whether lines or a recording are enabled.
     #[must_use]
     #[inline]
     pub fn is_on(&self) -> bool {
         self.recording.is_some() || !matches!(self.lines, Lines::Off)
     }
 
-    /// Whether everything is recorded.
+    /// Whether the run is recorded for the HTML viewer.
     #[must_use]
     pub fn is_recording(&self) -> bool {
         self.recording.is_some()
     }
 
-    /// What happens, and the line that says it. Mostly nobody listens.
+    /// Traces an event with its text. Cold because tracing is usually off.
     #[cold]
     pub fn tell(&mut self, now: u64, told: Told<'_>, text: fmt::Arguments<'_>) {
         if let Some(recording) = &mut self.recording {
@@ -79,7 +74,7 @@ impl Trace {
         self.line(now, text);
     }
 
-    /// A packet that leaves a host for another; `cut`: it does not get through at the moment.
+    /// Traces a packet between hosts. `cut` says whether a partition currently blocks it.
     #[cold]
     pub fn packet(
         &mut self,
@@ -98,7 +93,8 @@ impl Trace {
         recording.sends(now, ends, cut, (facts, bytes), format_args!("{packet:?}"))
     }
 
-    /// A datagram to every host; those of `cut`, a bit each, it does not reach.
+    /// Records a multicast announcement. `cut` is the bit mask of hosts that a partition keeps it
+    /// from.
     pub fn announces(&mut self, now: u64, host: usize, cut: u32, bytes: &Bytes) -> Option<Mark> {
         let recording = self.recording.as_mut()?;
         let what = (Facts::announcement(), bytes.len());
@@ -106,7 +102,7 @@ impl Trace {
         recording.sends(now, (Lane::Host(host), None), cut, what, format_args!("{said:?}"))
     }
 
-    /// A host dials another.
+    /// Records a dial from one host to another.
     pub fn dials(
         &mut self,
         now: u64,
@@ -118,7 +114,7 @@ impl Trace {
         recording.sends(now, ends, 0, (Facts::dial(), 0), format_args!("dials {addr}"))
     }
 
-    /// A message between a client and a host.
+    /// Records a message between a client and a host.
     pub fn speaks<'a, M>(&mut self, now: u64, ends: (Lane, Lane), message: &'a M) -> Option<Mark>
     where
         M: fmt::Debug,
@@ -129,7 +125,7 @@ impl Trace {
         recording.sends(now, ends, 0, (Facts::from(message), 0), format_args!("{message:?}"))
     }
 
-    /// What was sent comes to its end.
+    /// Records how the delivery of a message ended.
     #[inline]
     pub fn ends(&mut self, now: u64, mark: Option<Mark>, to: Lane, fate: Fate) {
         if let (Some(recording), Some(mark)) = (&mut self.recording, mark) {
@@ -137,7 +133,7 @@ impl Trace {
         }
     }
 
-    /// What the process of a host has become.
+    /// Records any change in the Raft roles and copy statuses of a host's node.
     #[inline]
     pub fn watch(&mut self, now: u64, host: usize, node: Option<&Node>) {
         if let (Some(recording), Some(node)) = (&mut self.recording, node) {
@@ -159,7 +155,7 @@ impl Trace {
         }
     }
 
-    /// The lines that were kept, and what was recorded.
+    /// Returns the kept lines and the recording.
     #[must_use]
     pub fn into_parts(self) -> (Vec<String>, Option<Box<Recording>>) {
         let lines = match self.lines {
@@ -170,12 +166,12 @@ impl Trace {
     }
 }
 
-/// Tells something of a world, making the line only if somebody listens.
+/// Traces an event of a world. The text is formatted only if tracing is on.
 macro_rules! tell {
-    ($world:expr, $told:expr, $($text:tt)*) => {
+    ($world:expr, $event:expr, $($text:tt)*) => {
         if $world.trace.is_on() {
             let now = $world.now;
-            $world.trace.tell(now, $told, format_args!($($text)*));
+            $world.trace.record(now, $event, format_args!($($text)*));
         }
     };
 }

@@ -1,5 +1,4 @@
-//! Clients that go on with another server when one is gone, in whole worlds without other faults than those
-//! of the script.
+//! End-to-end simulations of failover clients, with only scripted faults.
 
 use quorate_sim::outcome::Report;
 use quorate_sim::plan::{Action, Due, Plan};
@@ -15,7 +14,7 @@ fn world(seed: u64, script: Vec<Due>) -> Report {
     assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
     assert!(report.counts["client-done"] > 1_000, "seed {seed}: {:?}", report.counts);
     assert!(report.counts["histories-judged"] > 5, "seed {seed}: {:?}", report.counts);
-    // Each learns once that its table is there already, or is not there.
+    // Each client may fail once because its table already exists, and once because it does not.
     assert!(report.counts["client-failed"] <= 10, "seed {seed}: {:?}", report.counts);
     for never in ["client-unknown", "client-timed-out", "client-busy"] {
         assert_eq!(report.counts[never], 0, "seed {seed}: {never}");
@@ -24,14 +23,14 @@ fn world(seed: u64, script: Vec<Due>) -> Report {
 }
 
 #[test]
-fn in_a_calm_world_clients_stay_with_their_servers_and_nothing_fails() {
+fn clients_never_retry_or_fail_without_faults() {
     let report = world(3, Vec::new());
     assert_eq!(report.counts["client-replays"], 0, "{:?}", report.counts);
-    assert_eq!(report.counts["client-sessions-again"], 0, "{:?}", report.counts);
+    assert_eq!(report.counts["client-sessions-reopened"], 0, "{:?}", report.counts);
 }
 
 #[test]
-fn servers_that_crash_one_after_the_other_cost_no_client_an_error() {
+fn rolling_crashes_cause_no_client_errors() {
     let (mut switches, mut replays) = (0, 0);
     for seed in 0..8 {
         let power = seed % 2 == 0;
@@ -46,7 +45,7 @@ fn servers_that_crash_one_after_the_other_cost_no_client_an_error() {
 }
 
 #[test]
-fn servers_that_stop_for_a_while_with_all_connections_open_cost_no_client_an_error() {
+fn rolling_pauses_cause_no_client_errors() {
     let mut switches = 0;
     for seed in 0..8 {
         let pause = |(turn, host): (u64, usize)| {
@@ -59,7 +58,7 @@ fn servers_that_stop_for_a_while_with_all_connections_open_cost_no_client_an_err
 }
 
 #[test]
-fn a_server_that_is_cut_off_from_the_others_costs_no_client_an_error() {
+fn isolated_server_causes_no_client_errors() {
     for seed in 0..8 {
         let cut = |(turn, host): (u64, u32)| {
             let (from, to) = (1 << host, 0b111 & !(1 << host));

@@ -1,10 +1,10 @@
-//! Whole worlds: the same seed is the same run, and small campaigns are clean.
+//! End-to-end simulations: determinism, small campaigns and scripted scenarios.
 
 use quorate_sim::plan::{Action, Content, DatabaseOrder, Due, Moment, Order, Plan, Step};
 use quorate_sim::{Options, run, run_plan, run_twice};
 
 #[test]
-fn every_seed_runs_the_same_way_twice() {
+fn runs_are_deterministic() {
     for seed in 0..30 {
         let report = run_twice(seed);
         assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
@@ -12,41 +12,44 @@ fn every_seed_runs_the_same_way_twice() {
 }
 
 #[test]
-fn seeds_are_different_worlds() {
+fn different_seeds_give_different_runs() {
     let hash = |seed| run(seed, Options::default()).0.hash;
     assert_ne!(hash(1), hash(2));
 }
 
 #[test]
-fn in_a_calm_world_a_database_is_written_through_every_node_and_nothing_fails() {
+fn fault_free_cluster_accepts_writes_through_every_node() {
     for nodes in [1, 2, 3, 5] {
         let plan = Plan::calm(7, nodes, 20_000).with_database();
         let (report, _) = run_plan(plan, Options::default());
         assert!(report.is_clean(), "{nodes} nodes: {:?}", report.violation);
         assert!(report.reasons.is_empty(), "{nodes} nodes: {:?}", report.reasons);
         assert!(report.counts["requests-done"] > 100, "{nodes} nodes: {:?}", report.counts);
-        assert!(report.counts["probes"] >= nodes as u64, "{nodes} nodes: each node takes a write");
+        assert!(
+            report.counts["probes"] >= nodes as u64,
+            "{nodes} nodes: each node accepts a write"
+        );
     }
 }
 
 #[test]
-fn a_small_campaign_of_every_fault_is_clean() {
+fn small_swarm_campaign_is_clean() {
     let mut settled = 0;
     for seed in 1_000..1_200 {
         let (report, _) = run(seed, Options::default());
         assert!(report.is_clean(), "seed {seed}: {:?}", report.violation);
         settled += u32::from(report.converged_ms.is_some());
     }
-    assert_eq!(settled, 200, "a clean run has settled");
+    assert_eq!(settled, 200, "every clean run converges");
 }
 
 #[test]
-fn in_a_calm_world_the_nodes_become_one_cluster_without_any_excuse() {
+fn fault_free_nodes_form_one_healthy_cluster() {
     for nodes in 1..=9 {
         let (report, _) = run_plan(Plan::calm(7, nodes, 5_000), Options::default());
         assert!(report.is_clean(), "{nodes} nodes: {:?}", report.violation);
         assert!(report.reasons.is_empty(), "{nodes} nodes: {:?}", report.reasons);
-        assert_eq!(report.counts["foundings"], 1, "{nodes} nodes: one founds");
+        assert_eq!(report.counts["bootstraps"], 1, "{nodes} nodes: exactly one bootstraps");
     }
 }
 
@@ -54,16 +57,16 @@ fn at(ms: u64, action: Action) -> Due {
     Due { at: ms * 1_000_000, action }
 }
 
-/// Three nodes with a database, without any fault but those of the script.
+/// A plan with three nodes, one database, and only the scripted faults.
 fn scripted(seed: u64, script: Vec<Due>) -> Plan {
     Plan { script, ..Plan::calm(seed, 3, 15_000).with_database() }
 }
 
 #[test]
-fn a_node_that_dies_at_any_step_of_the_swap_of_a_copy_comes_back_with_a_whole_one() {
+fn node_recovers_from_a_crash_at_every_step_of_replacing_a_copy() {
     let names = ["receiving", "finishing", "placed", "recording", "recorded", "opening", "tidying"];
     for (step, name) in Step::ALL.into_iter().zip(names) {
-        // Whether the power fails, and what survives, is drawn.
+        // The seed determines whether the power fails and which writes survive.
         for seed in 0..8 {
             let host = 2;
             let (moment, down) = (Moment::Swap(step), 500_000_000);
@@ -82,7 +85,7 @@ fn a_node_that_dies_at_any_step_of_the_swap_of_a_copy_comes_back_with_a_whole_on
 }
 
 #[test]
-fn what_was_kept_as_a_file_becomes_the_content_again_and_rubbish_does_not() {
+fn restore_accepts_a_backup_and_rejects_garbage() {
     let order = |ms, order| {
         let order = Order::Database(0, Box::new(order));
         at(ms, Action::Order { host: 1, order })
@@ -97,7 +100,7 @@ fn what_was_kept_as_a_file_becomes_the_content_again_and_rubbish_does_not() {
     let count = |name: &str| report.counts[name];
     assert_eq!((count("backups"), count("content-restores")), (1, 2), "{:?}", report.counts);
     assert_eq!((count("content-restored"), count("content-placed")), (1, 3), "{:?}", report.counts);
-    assert!(count("probes") >= 3, "every node takes writes afterwards");
+    assert!(count("probes") >= 3, "every node accepts writes afterwards");
 }
 
 #[test]

@@ -1,6 +1,8 @@
-//! Hosts that send each other datagrams, on madsim. The job comes as four numbers: hosts, bytes, milliseconds
-//! from one round to the next, rounds. Printed are the messages that have arrived, and the nanoseconds that
-//! have passed in the simulation and outside.
+//! The message-passing benchmark, implemented on madsim for comparison with `quorate-sim`.
+//!
+//! Takes four arguments: the number of hosts, the message size in bytes, the interval between
+//! rounds in milliseconds, and the number of rounds. Prints the number of delivered messages, the
+//! simulated time and the wall-clock time, both in nanoseconds.
 #![forbid(unsafe_code)]
 
 use std::io::{Error, Result};
@@ -15,7 +17,7 @@ use madsim::time::{TimeHandle, interval_at};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// What a datagram is sent and received under.
+/// The madsim tag used for all datagrams.
 const TAG: u64 = 0;
 
 #[derive(Clone, Copy)]
@@ -57,20 +59,20 @@ async fn send(job: Job, host: u64, endpoint: Endpoint) -> Result<()> {
     Ok(())
 }
 
-/// Receives all that is sent to one host: how many, and the sum of the numbers in them.
+/// Receives all messages sent to one host. Returns their count and the sum of their round numbers.
 async fn receive(job: Job, endpoint: Endpoint) -> Result<(u64, u64)> {
     let mut message = vec![0; job.bytes.max(8)];
     let (mut count, mut sum) = (0, 0_u64);
     while count < job.rounds * (job.hosts - 1) {
         let (length, _) = endpoint.recv_from(TAG, &mut message).await?;
-        let number = message[..length].first_chunk().ok_or(Error::other("too short"))?;
+        let number = message[..length].first_chunk().ok_or(Error::other("message is too short"))?;
         sum = sum.wrapping_add(u64::from_le_bytes(*number));
         count += 1;
     }
     Ok((count, sum))
 }
 
-/// Everything, from within the simulation.
+/// Runs the job inside the simulation. Returns the delivered messages and the simulated time.
 async fn all(job: Job) -> Result<(u64, Duration)> {
     let began = TimeHandle::current().elapsed();
     let hosts = (0..job.hosts).map(|host| {
@@ -87,17 +89,17 @@ async fn all(job: Job) -> Result<(u64, Duration)> {
     let mut arrived = 0;
     for host in hosts {
         let (count, sum) = host.await.map_err(Error::other)??;
-        assert_eq!(sum, (job.hosts - 1) * job.rounds * (job.rounds + 1) / 2, "each message once");
+        assert_eq!(sum, (job.hosts - 1) * job.rounds * (job.rounds + 1) / 2, "each message arrives exactly once");
         arrived += count;
     }
     Ok((arrived, TimeHandle::current().elapsed().saturating_sub(began)))
 }
 
 fn main() -> Result<()> {
-    let job = Job::from_arguments().ok_or(Error::other("hosts, bytes, milliseconds, rounds"))?;
-    // Outside of the runtime this is the real clock.
+    let job = Job::from_arguments().ok_or(Error::other("usage: beside-madsim HOSTS BYTES INTERVAL_MS ROUNDS"))?;
+    // Outside the madsim runtime, `Instant` is the wall clock.
     let started = Instant::now();
-    // Datagrams take one to ten milliseconds, and none is lost: madsim's own defaults.
+    // With madsim's defaults, datagrams take 1 to 10 ms and are never lost.
     let runtime = Runtime::with_seed_and_config(1, Config::default());
     let (arrived, simulated) = runtime.block_on(all(job))?;
     println!("{arrived} {} {}", simulated.as_nanos(), started.elapsed().as_nanos());

@@ -1,4 +1,5 @@
-//! What a shard's log makes of its copies, worked out once beside them, from the committed entries.
+//! Reference model of a shard's content, computed from the committed entries independently of the
+//! copies.
 
 use std::collections::BTreeMap;
 
@@ -12,40 +13,42 @@ use super::sessions::Sessions;
 use super::workloads::{APPENDS, BANK, COUNTERS, REGISTERS};
 use crate::outcome::{Verdict, Violation};
 
-/// The files that were staged to become the content, by the stage that an entry names.
+/// Files staged for a restore, keyed by the stage id that the restore entry refers to.
 pub type Stages = BTreeMap<StageId, Memory>;
 
-/// The stage that an entry of a shard's log makes the content, if it does.
+/// Returns the stage that a shard log entry restores, or `None` if it is not a restore entry.
 #[must_use]
 pub fn restores(payload: &Payload) -> Option<StageId> {
     let Payload::Data(data) = payload else { return None };
     shard::restores(data)
 }
 
-/// The content at every position, in short, and in full at the last and before each restore.
+/// The expected content of a shard: a hash for every position, and the full content at the last
+/// position and before each restore.
 #[derive(Clone, Debug, Default)]
 pub struct Content {
     /// The content after the last committed entry.
     pub last: Memory,
-    /// The entries that replaced all content, and what was there before them.
+    /// The index of each restore entry, with the content that it replaced.
     before: Vec<(Index, Memory)>,
-    /// The term and the hash of the content at each position that a copy can have.
+    /// The term and content hash at each position that a copy can be at.
     hashes: BTreeMap<Index, (Term, [u8; 32])>,
-    /// The sum of all accounts, if there are any, and from which position on.
+    /// The total balance of the bank table (`None` if it does not exist), from each index on.
     sums: Vec<(Index, Option<i64>)>,
-    /// What each register held, and from which position on.
+    /// The value of each register, from each index on.
     registers: BTreeMap<i64, Vec<(Index, Option<Value>)>>,
-    /// What is noted with it.
+    /// The expected session records, which copies store with the content.
     pub sessions: Sessions,
 }
 
 impl Content {
-    /// The next committed entry.
+    /// Applies the next committed entry.
     ///
     /// # Errors
-    /// `committed-effects-unfit` if its effects do not follow from those before it, `money-made` if
-    /// the sum of all accounts is another one than before, `restored-unstaged` if it makes a file the
-    /// content that was never staged, and what its sessions find wrong.
+    /// - `committed-effects-inapplicable`: the entry's effects do not apply to the preceding content.
+    /// - `balance-not-conserved`: the total balance of the accounts changed.
+    /// - `restore-of-unstaged-file`: the entry restores a file that was never staged.
+    /// - Any violation of the session invariants.
     pub fn take(&mut self, entry: &Entry, stages: &Stages) -> Verdict {
         let Payload::Data(data) = &entry.payload else { return Ok(()) };
         let at = Position { index: entry.index, term: entry.term };
@@ -54,12 +57,12 @@ impl Content {
         }
         let unfit = |why: String| {
             let detail = format!("entry {} of term {}: {why}", at.index, at.term);
-            Violation::new("committed-effects-unfit", detail)
+            Violation::new("committed-effects-inapplicable", detail)
         };
         if is_mark(data) {
             return Ok(());
         }
-        let effects = effects(data).ok_or_else(|| unfit("of an unknown kind".to_owned()))?;
+        let effects = effects(data).ok_or_else(|| unfit("unknown entry type".to_owned()))?;
         let records = records(data);
         self.last
             .apply(&[Effect { at, effects }], &[])
@@ -73,17 +76,20 @@ impl Content {
         self.no_money_is_made(at)
     }
 
-    /// Whether a table has rows, or had some before a restore. No workload deletes rows.
+    /// Whether any table has rows, or had rows before a restore. No workload deletes rows.
     #[must_use]
     pub fn ever_had_rows(&self) -> bool {
         self.last.has_rows() || self.before.iter().any(|(_, content)| content.has_rows())
     }
 
-    /// A staged file becomes the content.
+    /// Applies a restore entry: the staged file replaces all content.
     fn replace(&mut self, at: Position, stage: StageId, stages: &Stages) -> Verdict {
         let Some(staged) = stages.get(&stage) else {
-            let detail = format!("entry {} of term {} names {stage}", at.index, at.term);
-            return Err(Violation::new("restored-unstaged", detail));
+            let detail = format!(
+                "entry {} of term {} restores {stage}, which was never staged",
+                at.index, at.term
+            );
+            return Err(Violation::new("restore-of-unstaged-file", detail));
         };
         let before = std::mem::replace(&mut self.last, staged.placed(at, &[]));
         self.before.push((at.index, before));
@@ -93,7 +99,7 @@ impl Content {
         Ok(())
     }
 
-    /// Remembers what there is at a position.
+    /// Records the content hash and the register values at a position.
     fn note(&mut self, at: Position) {
         self.hashes.insert(at.index, (at.term, self.last.hash().hash));
         let held = self.last.rows(REGISTERS);
@@ -119,11 +125,12 @@ impl Content {
         if before == sum {
             return Ok(());
         }
-        let detail = format!("with entry {} the accounts hold {sum}, before it {before}", at.index);
-        Err(Violation::new("money-made", detail))
+        let detail = format!("entry {} changed the total balance from {before} to {sum}", at.index);
+        Err(Violation::new("balance-not-conserved", detail))
     }
 
-    /// The same content, as what a log begins behind at this position.
+    /// Returns the current content as the initial state of an imported shard, whose log starts
+    /// after `at`.
     #[must_use]
     pub fn brought(&self, at: Position) -> Self {
         let last = self.last.placed(at, &[]);
@@ -143,19 +150,20 @@ impl Content {
         }
     }
 
-    /// The entry that began the content of which this position is a part; 0 without any restore.
+    /// The index of the last restore entry at or before `at`, or 0 if there is none.
     #[must_use]
     pub fn began(&self, at: Index) -> Index {
         let count = self.before.partition_point(|(from, _)| *from <= at);
         self.before[..count].last().map_or(Index::ZERO, |(from, _)| *from)
     }
 
-    /// The entries that replaced all content.
+    /// The indexes of all restore entries.
     pub fn replaced(&self) -> impl Iterator<Item = Index> {
         self.before.iter().map(|(at, _)| *at)
     }
 
-    /// Whether what was added at a position was there until all content was replaced, or is there yet.
+    /// Whether a key appended at `at` survived until the next restore or, if there is none, until
+    /// now.
     #[must_use]
     pub fn kept(&self, key: i64, at: Index) -> bool {
         let later = self.before.partition_point(|(from, _)| *from <= at);
@@ -163,17 +171,18 @@ impl Content {
         held.row(APPENDS, key).is_some()
     }
 
-    /// Whether a key was ever there.
+    /// Whether a key exists now or existed just before any restore.
     #[must_use]
     pub fn had(&self, key: i64) -> bool {
         let all = self.before.iter().map(|(_, before)| before).chain([&self.last]);
         all.into_iter().any(|held| held.row(APPENDS, key).is_some())
     }
 
-    /// Whether a copy that says it stands at `held.at` holds what it must there.
+    /// Checks a copy's content hash against the expected hash at the position that it reports.
     ///
     /// # Errors
-    /// `copy-ahead` if nothing is committed there, `copies-differ`.
+    /// `copy-ahead` if no content is committed at that position, `copies-differ` if the term or
+    /// hash differs.
     pub fn agrees(&self, who: &str, held: &ContentHash) -> Verdict {
         let at = held.at;
         if at == Position::default() {
@@ -183,15 +192,15 @@ impl Content {
             Some((term, hash)) if *term == at.term && *hash == held.hash => Ok(()),
             Some((term, _)) => {
                 let detail = format!(
-                    "{who} stands at entry {} of term {}; committed is one of term {term}, whose \
-                     content is another one",
+                    "{who} is at entry {} of term {}, but its content differs from the committed \
+                     content at that index (term {term})",
                     at.index, at.term
                 );
                 Err(Violation::new("copies-differ", detail))
             }
             None => {
                 let detail = format!(
-                    "{who} stands at entry {} of term {}, which is not committed",
+                    "{who} is at entry {} of term {}, which is not committed",
                     at.index, at.term
                 );
                 Err(Violation::new("copy-ahead", detail))
@@ -199,7 +208,7 @@ impl Content {
         }
     }
 
-    /// What a register held at a position.
+    /// The value of a register at an index.
     #[must_use]
     pub fn register_at(&self, key: i64, at: Index) -> Option<&Value> {
         let versions = self.registers.get(&key)?;
@@ -207,27 +216,28 @@ impl Content {
         versions[..count].last().and_then(|(_, value)| value.as_ref())
     }
 
-    /// The sum of all accounts at a position, if there are any.
+    /// The total balance at an index, or `None` if the bank table does not exist there.
     #[must_use]
     pub fn sum_at(&self, at: Index) -> Option<i64> {
         let count = self.sums.partition_point(|(from, _)| *from <= at);
         self.sums[..count].last().and_then(|(_, sum)| *sum)
     }
 
-    /// The last position that a copy can have which holds every entry up to `index`.
+    /// The position of a copy that has applied all entries up to `index`: the last of them that
+    /// carries content.
     #[must_use]
     pub fn position_at(&self, index: Index) -> Index {
         self.hashes.range(..=index).next_back().map_or(Index::ZERO, |(at, _)| *at)
     }
 
-    /// The last position that a copy can have.
+    /// The position of a fully caught-up copy.
     #[must_use]
     pub fn position(&self) -> Position {
         self.last.position()
     }
 }
 
-/// The sum of some values; what is no number counts for nothing.
+/// Sums the integers among `values`, ignoring other types.
 pub fn total<'a>(values: impl Iterator<Item = &'a Value>) -> i64 {
     let number = |value: &Value| match value {
         Value::Integer(number) => *number,

@@ -1,5 +1,5 @@
-//! Copies of shards: how their logs begin, who votes in them, who is `ONLINE`, and what was
-//! acknowledged, judged by the disks.
+//! Invariants of shard copies, checked against the disks: how shard logs are initialized, which
+//! servers vote in them, when a copy may go `ONLINE`, and when a write may be acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,77 +12,80 @@ use super::Checks;
 use crate::disk::{Directory, Disks, Shadow};
 use crate::outcome::{Verdict, Violation};
 
-/// What is remembered of copies.
+/// The state that the copy checks keep between events.
 #[derive(Debug, Default)]
 pub struct Known {
-    /// Who has ever held which log durably.
+    /// The logs that each node has ever stored durably.
     held: BTreeSet<(NodeId, LogId)>,
-    /// Grants that were judged when they were asked for.
+    /// `ONLINE` grants that were already checked when they were requested.
     grants: BTreeSet<(ClusterId, LogId, NodeId, ConfigVersion)>,
-    /// What was brought to which cluster, by the cluster and the log it comes from.
+    /// Imports seen so far, as (target cluster, source cluster, source log).
     brought: BTreeSet<(ClusterId, ClusterId, LogId)>,
-    /// When each log of a node last held all that was committed.
+    /// The last time at which each node's log contained all committed entries.
     whole: BTreeMap<(ClusterId, LogId, NodeId), u64>,
 }
 
-/// A grant of `ONLINE`.
+/// A request to set a copy's status to `ONLINE`.
 #[derive(Clone, Copy, Debug)]
 pub struct Grant {
-    /// In which cluster.
+    /// The cluster.
     pub cluster: ClusterId,
-    /// Of which shard.
+    /// The shard's log.
     pub log: LogId,
-    /// To whose copy.
+    /// The server that holds the copy.
     pub node: NodeId,
-    /// By which version of the document.
+    /// The configuration version on which the owner based the request.
     pub judged_at: ConfigVersion,
 }
 
-/// A batch that an owner has acknowledged.
+/// A write that an owner acknowledged, with the quorum settings it applied.
 #[derive(Clone, Copy, Debug)]
 pub struct Promise {
-    /// Of which log.
+    /// The shard's log.
     pub log: LogId,
-    /// As which entry.
+    /// The position of the write's entry.
     pub at: Position,
-    /// From here on the owner knows what governs an entry: an answer to an earlier one, which a
-    /// session repeats, goes by what governs this place.
+    /// The first index for which the owner still knows the membership. When a session retry repeats
+    /// the reply for an earlier entry, the owner uses the membership at this index.
     pub known_from: Index,
-    /// What the owner goes by.
+    /// The write quorum in the owner's configuration.
     pub rule: QuorumRule,
-    /// Whether the commit of the log is all that was asked for.
+    /// Whether the database is in asynchronous mode, where a Raft commit is sufficient.
     pub asynchronous: bool,
 }
 
 impl Checks {
-    /// A node begins to write a log from its first entry.
+    /// Checks a node that is about to append to a shard log.
     ///
     /// # Errors
-    /// `log-begun-anew` if it has held the log before: it would have forgotten what it promised.
+    /// `log-reinitialized` if the log is empty although the node has stored it before. The node would
+    /// have lost its votes and acknowledged entries.
     pub fn not_begun_anew(&self, directory: &Directory, log: &Shadow) -> Verdict {
         let (node, which) = (directory.node, log.log);
         if log.last_index() > Index::ZERO || !self.copies.held.contains(&(node, which)) {
             return Ok(());
         }
-        let detail = format!("{node:?} begins {which:?}, which it has held before");
-        Err(Violation::new("log-begun-anew", detail))
+        let detail =
+            format!("{node:?} initializes {which:?} again, although it has stored that log before");
+        Err(Violation::new("log-reinitialized", detail))
     }
 
-    /// A node drops the log of a shard.
+    /// Checks a node that deletes a shard's log.
     ///
     /// # Errors
-    /// `shard-log-dropped` if the shard is still there, or never was.
+    /// `shard-log-dropped` if the shard still exists or never existed.
     pub fn drops(&self, node: NodeId, cluster: ClusterId, log: LogId) -> Verdict {
         let document = self.known(cluster).and_then(|ledger| ledger.document());
         let gone = |d: &Configuration| log <= d.last_log && d.shard_of(log).is_none();
         if document.is_some_and(gone) {
             return Ok(());
         }
-        let detail = format!("{node:?} drops {log:?} of {cluster:?}");
+        let detail =
+            format!("{node:?} deletes {log:?} of {cluster:?}, but that shard was not dropped");
         Err(Violation::new("shard-log-dropped", detail))
     }
 
-    /// What is durable in a directory has changed.
+    /// Records which shard logs a directory stores durably. Call it when the durable state changes.
     pub fn holds_now(&mut self, directory: &Directory) {
         for (log, held) in &directory.durable_shards {
             if held.last_index() > Index::ZERO {
@@ -91,7 +94,8 @@ impl Checks {
         }
     }
 
-    /// A log of a directory has grown, or what is committed in it has.
+    /// Records the current time if the directory's log contains all committed entries. Call it when
+    /// the log or its commit index advances.
     pub fn is_whole_now(&mut self, directory: &Directory, log: LogId) {
         let Some(cluster) = directory.durable_log.cluster else { return };
         let Some(ledger) = self.shards.get(&(cluster, log)) else { return };
@@ -102,8 +106,8 @@ impl Checks {
         }
     }
 
-    /// More of a log is about to be committed, up to `commit`, as the node in `directory` says: what
-    /// is whole stays so until then.
+    /// Records which copies are caught up, just before the commit index of a log advances to
+    /// `commit` and leaves them behind.
     pub fn were_whole(&mut self, disks: &Disks, directory: &Directory, log: LogId, commit: Index) {
         let cluster = directory.written_log.cluster;
         let ledger = cluster.and_then(|cluster| self.shard(cluster, log));
@@ -112,17 +116,17 @@ impl Checks {
         }
     }
 
-    /// The same for all directories.
+    /// Calls [`Self::is_whole_now`] for every directory that is still in use.
     pub fn are_whole_now(&mut self, disks: &Disks, log: LogId) {
         for (_, directory) in disks.iter().filter(|(_, d)| d.gone.is_none()) {
             self.is_whole_now(directory, log);
         }
     }
 
-    /// A node writes the first entry of a shard's log.
+    /// Checks a node that writes the first entry of a shard's log.
     ///
     /// # Errors
-    /// `founded-otherwise` if no committed version of the document says that the log begins so.
+    /// `initial-membership-mismatch` if no committed configuration specifies this initial membership.
     pub fn begins(
         &mut self,
         node: NodeId,
@@ -131,15 +135,18 @@ impl Checks {
         term: Term,
     ) -> Verdict {
         if self.ledger_of(cluster, log).commit() > Index::ZERO {
-            // The same entry, or the log would not match.
+            // The first entry is already committed; the log matching check covers this write.
             return Ok(());
         }
         let document = self.known(cluster).and_then(|l| l.version(first.version));
         let shard = document.and_then(|document| document.shard_of(log));
         let founding = shard.and_then(|shard| shard.shard.founding.as_ref());
         if founding.is_none_or(|founding| founding.first != *first) {
-            let detail = format!("{node:?} begins {log:?} of {cluster:?} with {first:?}");
-            return Err(Violation::new("founded-otherwise", detail));
+            let detail = format!(
+                "{node:?} initializes {log:?} of {cluster:?} with {first:?}, which no committed \
+                 configuration specifies"
+            );
+            return Err(Violation::new("initial-membership-mismatch", detail));
         }
         let now = self.now;
         let ledger = self.ledger_of(cluster, log);
@@ -147,48 +154,49 @@ impl Checks {
         ledger.extend(term, term, now)
     }
 
-    /// A node begins a shard's log behind what it brings from its former cluster.
+    /// Checks a node that starts a shard's log from a database imported from its former cluster.
     ///
     /// # Errors
-    /// `founded-otherwise` if no committed version of the document says that the log begins so,
-    /// `brought-undissolved` if the shard's former cluster goes on, `brought-twice`.
+    /// - `initial-membership-mismatch`: no committed configuration specifies this initial membership.
+    /// - `import-from-live-cluster`: the source cluster has not dissolved.
+    /// - `imported-twice`: the shard was already imported and has committed entries since.
     pub fn imports(
         &mut self,
         node: NodeId,
         (cluster, log): (ClusterId, LogId),
         base: &Snapshot,
     ) -> Verdict {
-        // Its database may have been dropped, which the node does not know yet.
+        // The database may have been dropped without the node knowing yet.
         let Some(document) = self.known(cluster).and_then(|ledger| ledger.last_with(log)) else {
             return Ok(());
         };
         let founding = document.shard_of(log).and_then(|shard| shard.shard.founding.as_ref());
         let Some((founding, origin)) = founding.and_then(|f| Some((f, f.origin?))) else {
-            return Ok(()); // A full copy of one that goes on.
+            return Ok(()); // An ordinary full sync, not an import.
         };
         let mine = founding.first.incoming.voters.contains(&node);
         if base.index > Index(1) || !mine {
             return Ok(());
         }
         let wrong = |invariant| {
-            let detail = format!("{node:?} begins {log:?} of {cluster:?} with {origin:?}");
+            let detail = format!("{node:?} imports {origin:?} as {log:?} of {cluster:?}");
             Err(Violation::new(invariant, detail))
         };
         if founding.first != base.membership {
-            return wrong("founded-otherwise");
+            return wrong("initial-membership-mismatch");
         }
         let former = self.known(origin.cluster).and_then(|ledger| ledger.document());
         if former.is_none_or(|held| held.dissolved_into.is_none()) {
-            return wrong("brought-undissolved");
+            return wrong("import-from-live-cluster");
         }
         if !self.copies.brought.insert((cluster, origin.cluster, origin.log)) {
             return match self.shards.get(&(cluster, log)).is_some_and(|l| l.commit() > base.index) {
-                true => wrong("brought-twice"),
-                false => Ok(()), // A crash has cut the first short.
+                true => wrong("imported-twice"),
+                false => Ok(()), // A crash interrupted the first attempt.
             };
         }
         let Some(old) = self.shards.get(&(origin.cluster, origin.log)) else {
-            return wrong("brought-undissolved");
+            return wrong("import-from-live-cluster");
         };
         let ledger = old.brought(cluster, log, base);
         self.shards.insert((cluster, log), ledger);
@@ -196,11 +204,13 @@ impl Checks {
         Ok(())
     }
 
-    /// The membership of a shard's log changes.
+    /// Checks a membership change in a shard's log.
     ///
     /// # Errors
-    /// `replica-votes` if a voter is added that is no master with a place, `voter-dropped` if one is
-    /// taken out that is: what its copy is worth does not depend on whether it is there.
+    /// - `membership-of-uncommitted-version`: the change is based on an uncommitted configuration.
+    /// - `replica-votes`: a new voter is not a master on which the shard is placed.
+    /// - `voter-dropped`: a removed voter is still such a master. Being unreachable must not cost a
+    ///   master its vote.
     pub fn shard_membership(
         &self,
         node: NodeId,
@@ -213,18 +223,27 @@ impl Checks {
             return Ok(());
         }
         let Some(document) = ledger.and_then(|ledger| ledger.version(after.version)) else {
-            let detail = format!("{node:?} writes a membership of {log:?} by {}", after.version);
+            let detail = format!(
+                "{node:?} writes a membership of {log:?} based on uncommitted configuration \
+                 version {}",
+                after.version
+            );
             return Err(Violation::new("membership-of-uncommitted-version", detail));
         };
         let Some(masters) = masters(document, log) else { return Ok(()) };
         let (old, new) = (&before.incoming.voters, &after.incoming.voters);
         if let Some(added) = new.difference(old).find(|id| !masters.contains(id)) {
-            let detail = format!("{node:?} lets {added:?} vote in {log:?}, by {}", after.version);
+            let detail = format!(
+                "{node:?} makes {added:?} a voter of {log:?}, but it is not a master of the shard \
+                 in configuration version {}",
+                after.version
+            );
             return Err(Violation::new("replica-votes", detail));
         }
         if let Some(dropped) = old.difference(new).find(|id| masters.contains(id)) {
             let detail = format!(
-                "{node:?} takes the vote in {log:?} from {dropped:?}, by {}: {before:?} -> {after:?}",
+                "{node:?} removes voter {dropped:?} from {log:?}, but it is still a master of the \
+                 shard in configuration version {}: {before:?} -> {after:?}",
                 after.version
             );
             return Err(Violation::new("voter-dropped", detail));
@@ -232,10 +251,11 @@ impl Checks {
         Ok(())
     }
 
-    /// The leader of a shard's log asks for `ONLINE` for a copy; it had committed up to `commit`.
+    /// Checks a shard leader's request to set a copy `ONLINE`. `commit` is the leader's commit
+    /// index at that time.
     ///
     /// # Errors
-    /// `online-behind` if that copy does not hold what was committed.
+    /// `online-while-lagging` if the copy's log lacks committed entries.
     pub fn asks_online(
         &mut self,
         disks: &Disks,
@@ -249,14 +269,15 @@ impl Checks {
         let Some(term) = ledger.committed_term(commit) else { return Ok(()) };
         let Some(directory) = disks.of(node) else { return Ok(()) };
         let log_holds = directory.durable_log_of(log).is_some_and(|l| l.covers(commit, term));
-        // A leader may have applied what is not durable in its own log yet.
+        // A leader may apply entries before they are durable in its own log.
         let written = directory.written(log).is_some_and(|l| l.covers(commit, term));
         let applied = leader == node && written;
-        // A request may wait for a coordinator: it was judged after the version that it names.
+        // The request may have been waiting for a coordinator. It is enough that the copy was
+        // caught up at some time after the request's configuration version was committed.
         let known = self.known(cluster).and_then(|l| l.version_since(judged_at));
         let was = self.copies.whole.get(&(cluster, log, node));
         let was_whole = was.zip(known).is_some_and(|(whole, known)| *whole >= known);
-        // The database was dropped, which the leader does not know yet: nobody will grant it.
+        // The database was dropped and the leader does not know yet. The request will be rejected.
         let dropped =
             self.known(cluster).and_then(|l| l.latest()).map(|d| d.shard_of(log).is_none());
         if dropped == Some(true) {
@@ -268,25 +289,26 @@ impl Checks {
         }
         let ends = directory.durable_log_of(log).map(Shadow::last_index);
         let detail = format!(
-            "{leader:?} lets the copy of {log:?} at {node:?} come ONLINE, whose log ends at \
-             {ends:?}; committed is {commit}"
+            "{leader:?} requests ONLINE for the copy of {log:?} on {node:?}, whose log ends at \
+             {ends:?}, but the commit index is {commit}"
         );
-        Err(Violation::new("online-behind", detail))
+        Err(Violation::new("online-while-lagging", detail))
     }
 
-    /// Whether a grant was judged when it was asked for.
+    /// Whether a grant was already checked when it was requested.
     #[must_use]
     pub fn was_judged(&self, grant: &Grant) -> bool {
         let Grant { cluster, log, node, judged_at } = *grant;
         self.copies.grants.contains(&(cluster, log, node, judged_at))
     }
 
-    /// The owner in `directory` says that a write is done.
+    /// Checks a write acknowledged by the owner that runs on `directory`.
     ///
     /// # Errors
-    /// `answered-before-commit`, `acknowledged-below-quorum` if fewer voters of the governing
-    /// membership than the write quorum asks for have it on their disks, or had when it was
-    /// committed: one that is answered again may have outlived those who held it then.
+    /// - `replied-before-commit`: the entry is not committed.
+    /// - `acknowledged-below-quorum`: fewer voters than the write quorum have the entry on disk.
+    ///   Voters that had it when it was committed count too, because a retry may be answered after
+    ///   they have left.
     pub fn promises(&self, disks: &Disks, directory: &Directory, promise: Promise) -> Verdict {
         let Promise { log, at, known_from, rule, asynchronous } = promise;
         let node = directory.node;
@@ -299,10 +321,11 @@ impl Checks {
         let term = ledger.and_then(|ledger| ledger.committed_term(at.index));
         if !base && term != Some(at.term) {
             let detail = format!(
-                "{node:?} answers with entry {} of term {} of {log:?}, committed there: {term:?}",
+                "{node:?} acknowledges entry {} of term {} of {log:?}, but the committed term at \
+                 that index is {term:?}",
                 at.index, at.term
             );
-            return Err(Violation::new("answered-before-commit", detail));
+            return Err(Violation::new("replied-before-commit", detail));
         }
         if asynchronous || base {
             return Ok(());
@@ -324,8 +347,8 @@ impl Checks {
             let holding = half.voters.iter().filter(holds).count();
             if holding < needed {
                 let detail = format!(
-                    "{node:?} acknowledges entry {} of {log:?}, durable on {holding} of {:?}, \
-                     needed are {needed}",
+                    "{node:?} acknowledges entry {} of {log:?}, which is durable on {holding} of \
+                     {:?}, but the write quorum is {needed}",
                     at.index, half.voters
                 );
                 return Err(Violation::new("acknowledged-below-quorum", detail));
@@ -335,7 +358,7 @@ impl Checks {
     }
 }
 
-/// The masters that have a place, worked out from the document apart from core.
+/// The masters on which a shard is placed, computed independently of core.
 fn masters(document: &Configuration, log: LogId) -> Option<BTreeSet<NodeId>> {
     let shard = document.shard_of(log)?;
     let settings = &shard.database.settings;

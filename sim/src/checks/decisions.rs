@@ -1,4 +1,5 @@
-//! Who leads, and what is committed: both judged by the disks.
+//! Raft safety invariants for elections and commits, checked against the durable state on the
+//! disks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,15 +12,15 @@ use super::{Checks, Ledger};
 use crate::disk::{Directory, Disks, Shadow};
 use crate::outcome::{Verdict, Violation};
 
-/// What a node goes by when it decides: its log in memory may be ahead of what it has handed out
-/// to be written.
+/// A node's view of its Raft log when it wins an election or commits. The in-memory log may be
+/// ahead of the writes submitted to the disk.
 #[derive(Clone, Copy)]
 pub struct Mind<'a> {
-    /// Its log as handed out.
+    /// The log including all submitted writes.
     pub log: &'a Shadow,
-    /// The terms of the entries in memory.
+    /// Looks up the term of an entry in the in-memory log.
     pub term_at: &'a dyn Fn(Index) -> Option<Term>,
-    /// The membership in memory.
+    /// The in-memory membership.
     pub membership: Option<&'a Membership>,
 }
 
@@ -35,8 +36,8 @@ impl<'a> Mind<'a> {
         }
     }
 
-    /// The memberships it may have decided under: that before the event that is under way, and
-    /// those which came into force during it.
+    /// The memberships under which the node may have decided: the one before the current event and
+    /// those that took effect during it.
     fn memberships(&self) -> impl Iterator<Item = &'a Membership> {
         let log = self.log;
         let written = [log.previous_membership(), log.membership()].into_iter().flatten();
@@ -45,11 +46,12 @@ impl<'a> Mind<'a> {
 }
 
 impl Checks {
-    /// The owner of `directory` has become the leader of `term`.
+    /// Checks that the node on `directory` may become leader in `term`.
     ///
     /// # Errors
-    /// `two-leaders` in one term, `leader-without-quorum` if the durable votes of the voters do not
-    /// suffice, `leader-incomplete` if its log lacks a committed entry.
+    /// - `two-leaders`: the term already has another leader.
+    /// - `leader-without-quorum`: the durable votes do not form a quorum.
+    /// - `leader-incomplete`: its log lacks a committed entry.
     pub fn leads(
         &mut self,
         disks: &Disks,
@@ -59,14 +61,16 @@ impl Checks {
     ) -> Result<Sway, Violation> {
         let node = directory.node;
         let Some(cluster) = mind.log.cluster else {
-            let detail = format!("{node:?} leads in term {term} without a cluster");
+            let detail = format!("{node:?} is leader in term {term} but belongs to no cluster");
             return Err(Violation::new("leader-without-cluster", detail));
         };
         let log = mind.log.log;
         let ledger = self.ledger_of(cluster, log);
         let known = *ledger.leaders.entry(term).or_insert(node);
         if known != node {
-            let detail = format!("{known:?} and {node:?} in term {term} of {log:?} of {cluster:?}");
+            let detail = format!(
+                "{known:?} and {node:?} are both leader in term {term} of {log:?} of {cluster:?}"
+            );
             return Err(Violation::new("two-leaders", detail));
         }
         complete(ledger, node, mind, term)?;
@@ -74,7 +78,8 @@ impl Checks {
         let governed = governing(mind, &voted);
         let Some((_, sway)) = governed else {
             let detail = format!(
-                "{node:?} leads {log:?} in term {term}, durable votes are those of {:?} under {:?}",
+                "{node:?} is leader of {log:?} in term {term}, but its durable votes {:?} are not \
+                 a quorum of {:?}",
                 who(mind, &voted),
                 mind.membership
             );
@@ -83,14 +88,14 @@ impl Checks {
         Ok(sway)
     }
 
-    /// The owner of `directory` has advanced its commit index to `to`, as the leader of `led` or
-    /// as one who was told.
+    /// Checks that the node on `directory` may advance its commit index to `to`. `led` is the term
+    /// in which it is leader, or `None` for a follower.
     ///
     /// # Errors
-    /// `commit-by-old-term` if a leader commits an entry that is not of its own term,
-    /// `commit-without-quorum` if the disks of the governing voters do not hold it,
-    /// `commit-invented` if one who was told knows of more than leaders committed,
-    /// `commit-diverged` if what it takes for committed is another entry.
+    /// - `commit-by-old-term`: a leader commits an entry of an earlier term by counting replicas.
+    /// - `commit-without-quorum`: the entry is not durable on a quorum.
+    /// - `commit-ahead-of-leader`: a follower's commit index is beyond that of every leader.
+    /// - `commit-diverged`: the node's entry at that index is not the committed one.
     pub fn commits(
         &mut self,
         disks: &Disks,
@@ -101,7 +106,7 @@ impl Checks {
     ) -> Result<Option<Sway>, Violation> {
         let node = directory.node;
         let Some(cluster) = mind.log.cluster else {
-            let detail = format!("{node:?} commits {to} without a cluster");
+            let detail = format!("{node:?} commits index {to} but belongs to no cluster");
             return Err(Violation::new("commit-without-cluster", detail));
         };
         let now = self.now;
@@ -112,10 +117,11 @@ impl Checks {
         if to > ledger.commit() {
             let Some(term) = led.or_else(|| founds(ledger, node, mind, to)) else {
                 let detail = format!(
-                    "{node:?} takes {to} for committed, the leaders have committed {}",
+                    "follower {node:?} has commit index {to}, but leaders have only committed up \
+                     to {}",
                     ledger.commit()
                 );
-                return Err(Violation::new("commit-invented", detail));
+                return Err(Violation::new("commit-ahead-of-leader", detail));
             };
             decided = Some(decide(ledger, disks, node, mind, (to, term), now)?);
         }
@@ -127,14 +133,15 @@ impl Checks {
     }
 }
 
-/// The term of the entries with which `node` founds its cluster: it is the only voter, and its own
-/// disk is all that it takes.
+/// The term of the entries with which `node` bootstraps its cluster, if it is doing so. As the only
+/// voter, it commits them with its own disk alone.
 fn founds(ledger: &Ledger, node: NodeId, mind: Mind<'_>, to: Index) -> Option<Term> {
     let alone = mind.log.membership_at(to).is_some_and(|m| m.voters().into_iter().eq([node]));
     if ledger.commit() == Index::ZERO && alone { mind.term(to) } else { None }
 }
 
-/// A leader commits up to `to`: by an entry of its own term, held by a quorum of disks.
+/// Checks that the entry a leader commits is from its own term and durable on a quorum, then
+/// extends the ledger up to it.
 fn decide(
     ledger: &mut Ledger,
     disks: &Disks,
@@ -145,13 +152,15 @@ fn decide(
 ) -> Result<Sway, Violation> {
     let at = mind.term(to);
     if at != Some(term) {
-        let detail = format!("{node:?}, leader of term {term}, commits {to}, which is of {at:?}");
+        let detail =
+            format!("{node:?}, leader in term {term}, commits index {to}, whose term is {at:?}");
         return Err(Violation::new("commit-by-old-term", detail));
     }
     let holds = |id: NodeId| disks.holds(id, mind.log.log, to, term);
     let Some((membership, sway)) = governing(mind, &holds) else {
         let detail = format!(
-            "{node:?} commits {to} of term {term}, which is durable only at {:?} under {:?}",
+            "{node:?} commits index {to} of term {term}, which is durable only on {:?}, not a \
+             quorum of {:?}",
             who(mind, &holds),
             mind.membership
         );
@@ -162,7 +171,7 @@ fn decide(
     while ledger.commit() < to {
         let next = ledger.commit().next();
         let Some(at) = mind.term(next) else {
-            let detail = format!("{node:?} commits {to} without knowing {next}");
+            let detail = format!("{node:?} commits index {to} but does not have entry {next}");
             return Err(Violation::new("commit-of-unknown-entry", detail));
         };
         ledger.extend(at, term, now)?;
@@ -170,7 +179,7 @@ fn decide(
     Ok(sway)
 }
 
-/// The membership under which those who agree decide.
+/// Finds a membership in which the nodes that satisfy `agrees` form a quorum.
 fn governing(mind: Mind<'_>, agrees: &dyn Fn(NodeId) -> bool) -> Option<(Arc<Membership>, Sway)> {
     mind.memberships().find_map(|membership| {
         let sway = decides(membership, agrees);
@@ -183,10 +192,10 @@ fn who(mind: Mind<'_>, agrees: &dyn Fn(NodeId) -> bool) -> Vec<NodeId> {
     voters.into_iter().filter(|id| agrees(*id)).collect()
 }
 
-/// Whether every entry that was committed in an earlier term is in this log: that the last one is,
-/// with its term, implies the others, since no two logs disagree before an entry they share. A
-/// leader that learns late of its election may lack what a later one has committed; that does no
-/// harm.
+/// Leader Completeness: the leader's log contains every entry committed in an earlier term.
+///
+/// By Log Matching it is enough to check the last such entry. Entries committed in later terms are
+/// exempt, because a node may learn of its election only after a newer leader has committed them.
 fn complete(ledger: &Ledger, node: NodeId, mind: Mind<'_>, led: Term) -> Verdict {
     let Some((commit, term)) = ledger.committed_before(led) else { return Ok(()) };
     if mind.covers(commit, term) {
@@ -194,8 +203,8 @@ fn complete(ledger: &Ledger, node: NodeId, mind: Mind<'_>, led: Term) -> Verdict
     }
     let log = mind.log;
     let detail = format!(
-        "{node:?} leads {:?}, but its log (to {} of term {}) lacks the committed entry {commit} of \
-         term {term}",
+        "{node:?} is a leader in {:?}, but its log (last index {}, term {}) lacks committed entry \
+         {commit} of term {term}",
         ledger.cluster,
         log.last_index(),
         log.last_term()
@@ -209,7 +218,7 @@ fn diverged(ledger: &Ledger, node: NodeId, mind: Mind<'_>, to: Index) -> Verdict
         return Ok(());
     }
     let detail = format!(
-        "{node:?} takes its entry {to} of {:?} for committed, which is of term {term}",
+        "{node:?} commits its entry {to} of term {:?}, but the committed entry has term {term}",
         mind.term(to)
     );
     Err(Violation::new("commit-diverged", detail))

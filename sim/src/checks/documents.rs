@@ -1,4 +1,5 @@
-//! The configuration document: one line of versions a cluster, and nothing acknowledged is lost.
+//! Invariants of the cluster configuration: each cluster has a single sequence of versions, and no
+//! acknowledged change is lost.
 
 use std::sync::Arc;
 
@@ -9,29 +10,31 @@ use super::Checks;
 use crate::disk::Directory;
 use crate::outcome::{Verdict, Violation};
 
-/// What one run of a node has shown so far.
+/// The configuration that one incarnation of a node has reported so far.
 #[derive(Clone, Default, Debug)]
 pub struct RunView {
-    /// The last version it said was in force, and of which cluster.
+    /// The cluster and version that it last reported as current.
     pub shown: Option<(ClusterId, ConfigVersion)>,
 }
 
-/// A command that was answered with success.
+/// An operator command that was acknowledged as successful.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Acknowledged {
-    /// In which cluster.
+    /// The cluster that executed it.
     pub cluster: ClusterId,
-    /// In which version.
+    /// The configuration version in the reply.
     pub version: ConfigVersion,
 }
 
 impl Checks {
-    /// A node says that `document` is in force.
+    /// Checks a configuration that a node reports as current.
     ///
     /// # Errors
-    /// `configuration-not-committed` if that version was never committed by a quorum of disks (so
-    /// that no minority can remove or change anything), `configuration-diverged` if it differs from
-    /// what was committed, `configuration-went-back` within the run.
+    /// - `configuration-not-committed`: the version was never committed by a quorum. This ensures
+    ///   that a minority cannot remove servers or change anything else.
+    /// - `configuration-diverged`: it differs from the committed configuration of that version.
+    /// - `configuration-regressed`: this incarnation has already reported a newer version or
+    ///   another cluster.
     pub fn shows(
         &mut self,
         node: NodeId,
@@ -42,57 +45,67 @@ impl Checks {
         if let Some((before, shown)) = run.shown
             && (before != cluster || version < shown)
         {
-            let detail = format!("{node:?} shows {cluster:?} {version} after {before:?} {shown}");
-            return Err(Violation::new("configuration-went-back", detail));
+            let detail = format!(
+                "{node:?} reports version {version} of {cluster:?} after version {shown} of \
+                 {before:?}"
+            );
+            return Err(Violation::new("configuration-regressed", detail));
         }
         run.shown = Some((cluster, version));
         let Some(committed) = self.ledger(cluster).version(version) else {
-            let detail = format!("{node:?} shows {version} of {cluster:?}: {document:?}");
+            let detail = format!(
+                "{node:?} reports uncommitted version {version} of {cluster:?}: {document:?}"
+            );
             return Err(Violation::new("configuration-not-committed", detail));
         };
         if **committed == **document {
             return Ok(());
         }
         let detail = format!(
-            "{node:?} shows {version} of {cluster:?} as {document:?}, committed is {committed:?}"
+            "{node:?} reports version {version} of {cluster:?} as {document:?}, but the committed \
+             one is {committed:?}"
         );
         Err(Violation::new("configuration-diverged", detail))
     }
 
-    /// A coordinator answers a request with `version` of `cluster`.
+    /// Checks the configuration version in a coordinator's response to another node.
     ///
     /// # Errors
-    /// `acknowledged-before-commit`.
+    /// `acknowledged-before-commit` if the version is not committed.
     pub fn answers(&mut self, node: NodeId, cluster: ClusterId, version: ConfigVersion) -> Verdict {
         if self.ledger(cluster).version(version).is_some() {
             return Ok(());
         }
-        let detail = format!("{node:?} answers with version {version} of {cluster:?}");
+        let detail = format!("{node:?} responds with uncommitted version {version} of {cluster:?}");
         Err(Violation::new("acknowledged-before-commit", detail))
     }
 
-    /// The owner of `directory` ends because its cluster `from` has dissolved. Where it goes is not
-    /// judged: whoever knows that the cluster has ended may take it in.
+    /// Checks a node that stops because its cluster `from` has dissolved. The cluster that it joins
+    /// next is not checked, because any cluster that knows of the dissolution may admit it.
     ///
     /// # Errors
-    /// `dissolved-uncommitted` if no quorum of that cluster's disks said so.
+    /// `dissolved-uncommitted` if the dissolution is not committed.
     pub fn dissolves(&self, directory: &Directory, from: ClusterId) -> Verdict {
         let document = self.known(from).and_then(|ledger| ledger.document());
-        // Members of a cluster that was given up follow its survivor if they hold nothing.
+        // After an unsafe recovery, members of the abandoned cluster that hold no data follow the
+        // survivor.
         let ended = document.is_some_and(|held| held.dissolved_into.is_some());
         if ended || self.is_given_up(from) {
             return Ok(());
         }
-        let detail = format!("{:?} says that {from:?} has dissolved", directory.node);
+        let detail = format!(
+            "{:?} reports that {from:?} has dissolved, but that is not committed",
+            directory.node
+        );
         Err(Violation::new("dissolved-uncommitted", detail))
     }
 
-    /// A command was answered with success: the document of `cluster` has `version`. When it was
-    /// given, the node that was asked knew version `since`.
+    /// Checks an operator command that was acknowledged with configuration `version`. `since` is
+    /// the version that the node knew when it received the command.
     ///
     /// # Errors
-    /// `acknowledged-before-commit` if it was never committed, `acknowledged-without-effect` if
-    /// what was asked for does not hold in it.
+    /// `acknowledged-before-commit` if the version is not committed, `acknowledged-without-effect`
+    /// if that version does not reflect the command.
     pub fn acknowledges(
         &mut self,
         node: NodeId,
@@ -103,27 +116,33 @@ impl Checks {
     ) -> Verdict {
         let ledger = self.ledger(cluster);
         let Some(document) = ledger.version(version) else {
-            let detail = format!("{node:?} answers {command:?} with version {version}");
+            let detail =
+                format!("{node:?} acknowledges {command:?} with uncommitted version {version}");
             return Err(Violation::new("acknowledged-before-commit", detail));
         };
         if !holds(document, command, since) {
-            let detail =
-                format!("{node:?} answers {command:?} with {version}, which is {document:?}");
+            let detail = format!(
+                "{node:?} acknowledges {command:?} with version {version}, which does not \
+                     reflect it: {document:?}"
+            );
             return Err(Violation::new("acknowledged-without-effect", detail));
         }
         self.acknowledged.push(Acknowledged { cluster, version });
         Ok(())
     }
 
-    /// Nothing that was acknowledged has been lost from the clusters' histories.
+    /// Checks that every acknowledged version is still in its cluster's history.
     ///
     /// # Errors
-    /// `acknowledged-lost`.
+    /// `acknowledged-lost` if one is missing.
     pub fn all_acknowledged_held(&self) -> Verdict {
         for held in &self.acknowledged {
             let known = self.known(held.cluster).and_then(|l| l.version(held.version));
             if known.is_none() {
-                let detail = format!("version {} of {:?}", held.version, held.cluster);
+                let detail = format!(
+                    "acknowledged version {} of {:?} is missing from the committed history",
+                    held.version, held.cluster
+                );
                 return Err(Violation::new("acknowledged-lost", detail));
             }
         }
@@ -131,20 +150,20 @@ impl Checks {
     }
 }
 
-/// Whether what a command, given in version `since`, asks for is so in `document`.
+/// Whether the configuration reflects a command that was issued at version `since`.
 fn holds(document: &Configuration, command: &Command, since: ConfigVersion) -> bool {
     let server = |text: &str| {
         let by_id = NodeId::parse(text).and_then(|id| document.servers.get(&id));
         by_id.or_else(|| document.by_name(text).map(|(_, server)| server))
     };
     match command {
-        // Another may have come since under the name of the one that was meant.
+        // Another server may have joined under the same name since.
         Command::RemoveServer { server: text } => server(text).is_none_or(|s| s.joined > since),
         Command::SetRole { server: text, role } => server(text).is_some_and(|s| s.role == *role),
         Command::SetRegistration { server: text, registration } => {
             server(text).is_some_and(|s| s.registration == *registration)
         }
-        // No change of the document.
+        // These commands do not change the configuration.
         Command::Sync { .. }
         | Command::Measure { .. }
         | Command::Barrier { .. }

@@ -1,5 +1,5 @@
-//! What a client may count on, whichever server it asks: it sees what it wrote and read before, its
-//! writes come after those, and what it knows of the cluster never goes back.
+//! Guarantees that a failover client has on any server: read-your-writes, monotonic reads,
+//! monotonic writes, writes-follow-reads, and a cluster layout that never regresses.
 
 use std::collections::BTreeMap;
 
@@ -9,26 +9,28 @@ use quorate_core::{ClusterId, ConfigVersion, Index, LogId, NodeId, Term};
 use super::{Checks, Content};
 use crate::outcome::{Verdict, Violation};
 
-/// A shard.
+/// Identifies a shard across clusters.
 type Of = (ClusterId, LogId);
 
-/// How far a client has seen a shard.
+/// The highest indexes at which a client has written to and read from a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 struct Seen {
     wrote: Index,
     read: Index,
 }
 
-/// How far a client has seen the shard that it asks. Where two clusters have databases of one name it is
-/// that which has answered last: nothing is promised across the two.
+/// Tracks the positions that a client has observed in its shard.
+///
+/// If two clusters have a database of the same name, only the one that replied last is tracked.
+/// There are no guarantees across clusters.
 #[derive(Clone, Debug, Default)]
 pub struct Guarantees {
     seen: Option<(Of, Seen)>,
-    /// How often it began anew.
+    /// Incremented whenever the tracked positions are reset.
     epoch: u64,
 }
 
-/// What a client had seen when it asked.
+/// The positions that a client had observed when it sent a request: the lower bound for the reply.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Bound {
     seen: Option<(Of, Seen)>,
@@ -36,13 +38,13 @@ pub struct Bound {
 }
 
 impl Guarantees {
-    /// What it has seen up to now.
+    /// The lower bound for a request sent now.
     #[must_use]
     pub fn bound(&self) -> Bound {
         Bound { seen: self.seen, epoch: self.epoch }
     }
 
-    /// It was answered from here.
+    /// Records a reply from index `at` of a shard.
     pub fn saw(&mut self, of: Of, at: Index, reads: bool) {
         if self.seen.is_none_or(|(known, _)| known != of) {
             self.epoch += 1;
@@ -53,7 +55,7 @@ impl Guarantees {
         *known = (*known).max(at);
     }
 
-    /// It was told that what it saw is gone, and asks without it.
+    /// Discards the observed positions, after the client's consistency token was rejected.
     pub fn forget(&mut self) {
         self.seen = None;
         self.epoch += 1;
@@ -61,16 +63,17 @@ impl Guarantees {
 }
 
 impl Bound {
-    /// Whether whoever asked with it counts on it still.
+    /// Whether this bound still applies, that is, there was no reset since it was taken.
     #[must_use]
     pub fn is_of(&self, guarantees: &Guarantees) -> bool {
         self.epoch == guarantees.epoch
     }
 
-    /// An answer from `at` comes to whoever asked with this bound.
+    /// Checks a reply from index `at` against this bound.
     ///
     /// # Errors
-    /// `read-your-writes`, `monotonic-reads`, `monotonic-writes`, `writes-follow-reads`.
+    /// `read-your-writes`, `monotonic-reads`, `monotonic-writes` or `writes-follow-reads` if the
+    /// reply is older than the bound.
     pub fn holds(
         &self,
         who: impl Fn() -> String,
@@ -86,9 +89,14 @@ impl Bound {
             [("monotonic-writes", seen.wrote), ("writes-follow-reads", seen.read)]
         };
         for (name, least) in names {
-            // A copy stands at the last entry with content: behind it there may be others.
+            // A copy's position is its last entry with content, so ignore trailing entries without
+            // any.
             if at < least && content.position_at(least) > at {
-                let detail = format!("{}: answered from {at} of {of:?}, and had {least}", who());
+                let detail = format!(
+                    "{}: reply is from index {at} of {of:?}, but the client had already observed \
+                     {least}",
+                    who()
+                );
                 return Err(Violation::new(name, detail));
             }
         }
@@ -96,37 +104,45 @@ impl Bound {
     }
 }
 
-/// What a client has been told of clusters.
+/// The newest layout information that a client has received.
 #[derive(Clone, Debug, Default)]
 pub struct LayoutsSeen {
     cluster: Option<ClusterId>,
     version: ConfigVersion,
-    /// By log: the term of which the owner was told, and who that was.
+    /// The latest term and owner of each shard.
     owners: BTreeMap<LogId, (Term, Option<NodeId>)>,
 }
 
 impl LayoutsSeen {
-    /// A client sees this from now on.
+    /// Checks and records a layout that the client adopts.
     ///
     /// # Errors
-    /// `layout-went-back`, `two-owners-in-a-term`.
+    /// `layout-regressed` if its version or a term is older than before, `two-owners-in-a-term` if
+    /// an owner changed within a term.
     pub fn sees(&mut self, layout: &Layout) -> Verdict {
         if layout.cluster != self.cluster {
             *self = Self { cluster: layout.cluster, ..Self::default() };
         }
-        let back = |detail: String| Err(Violation::new("layout-went-back", detail));
+        let back = |detail: String| Err(Violation::new("layout-regressed", detail));
         if layout.version < self.version {
-            return back(format!("to version {} from {}", layout.version, self.version));
+            return back(format!(
+                "layout version regressed to {} from {}",
+                layout.version, self.version
+            ));
         }
         self.version = layout.version;
         for shard in &layout.shards {
             let now = (shard.term, shard.owner);
             let before = self.owners.insert(shard.log, now).unwrap_or_default();
             if now.0 < before.0 {
-                return back(format!("of {:?}: owner {now:?}, before {before:?}", shard.log));
+                return back(format!(
+                    "(term, owner) of {:?} regressed to {now:?} from {before:?}",
+                    shard.log
+                ));
             }
             if now.0 == before.0 && now.1 != before.1 && before.1.is_some() {
-                let detail = format!("{:?}: {now:?}, before {before:?}", shard.log);
+                let detail =
+                    format!("(term, owner) of {:?} changed to {now:?} from {before:?}", shard.log);
                 return Err(Violation::new("two-owners-in-a-term", detail));
             }
         }
@@ -135,14 +151,14 @@ impl LayoutsSeen {
 }
 
 impl Checks {
-    /// What a client is told of a cluster was so: the document of that version, and each owner was
-    /// elected in its term.
+    /// Checks that a client's layout matches the committed configuration of its version, and that
+    /// each owner in it was elected in the stated term.
     ///
     /// # Errors
-    /// `layout-untrue`.
+    /// `layout-mismatch` otherwise.
     pub fn layout_is_true(&self, layout: &Layout) -> Verdict {
         let Some(cluster) = layout.cluster else { return Ok(()) };
-        let untrue = |detail: String| Err(Violation::new("layout-untrue", detail));
+        let untrue = |detail: String| Err(Violation::new("layout-mismatch", detail));
         let mut owners = BTreeMap::new();
         for shard in &layout.shards {
             let Some(owner) = shard.owner else { continue };
@@ -151,7 +167,10 @@ impl Checks {
             let elected = ledger.and_then(|ledger| ledger.leaders.get(&shard.term));
             if elected != Some(&owner) {
                 let (log, term) = (shard.log, shard.term);
-                return untrue(format!("{owner:?} owns {log:?} in term {term}; it is {elected:?}"));
+                return untrue(format!(
+                    "layout lists {owner:?} as owner of {log:?} in term {term}, but the elected \
+                     leader is {elected:?}"
+                ));
             }
         }
         let ledger = self.known(cluster);
@@ -160,16 +179,22 @@ impl Checks {
             if before {
                 return Ok(());
             }
-            return untrue(format!("version {} of {cluster:?} is not committed", layout.version));
+            return untrue(format!(
+                "layout version {} of {cluster:?} is not committed",
+                layout.version
+            ));
         };
         let due = Layout::of(document, &owners);
         if due == *layout {
             return Ok(());
         }
-        untrue(format!("version {} is {due:?}, told was {layout:?}", layout.version))
+        untrue(format!(
+            "layout version {} should be {due:?}, but the client has {layout:?}",
+            layout.version
+        ))
     }
 
-    /// Whether reads of a shard are as configured linearizable, by the last document that is committed.
+    /// Whether default reads of a shard are linearizable under the latest committed configuration.
     #[must_use]
     pub fn is_strict(&self, cluster: ClusterId, log: LogId) -> bool {
         let document = self.known(cluster).and_then(|ledger| ledger.latest());
@@ -177,18 +202,19 @@ impl Checks {
         shard.is_some_and(|s| s.read_quorum().copies(s.masters().count()) > 1)
     }
 
-    /// A key that somebody was told is not there, and never will be.
+    /// Checks that no shard contains a key whose write was reported as definitely failed.
     ///
     /// # Errors
-    /// `refused-and-done`.
+    /// `rejected-but-applied` if one does.
     pub fn nobody_holds(&self, key: i64) -> Verdict {
         match self.shards().find(|ledger| ledger.content.had(key)) {
             None => Ok(()),
             Some(ledger) => {
                 let of = (ledger.cluster, ledger.log);
-                let detail =
-                    format!("{of:?} holds {key}, of which a client was told that it does not");
-                Err(Violation::new("refused-and-done", detail))
+                let detail = format!(
+                    "{of:?} contains key {key}, but the client was told that the write failed"
+                );
+                Err(Violation::new("rejected-but-applied", detail))
             }
         }
     }
@@ -221,26 +247,26 @@ mod tests {
     }
 
     #[test]
-    fn a_layout_that_goes_back_is_found_in_the_document_and_in_each_owner() {
+    fn detects_regressed_layout_version_and_owner() {
         let mut seen = LayoutsSeen::default();
         assert_eq!(name(seen.sees(&layout(3, 5, 1))), None);
         assert_eq!(name(seen.sees(&layout(4, 6, 2))), None);
-        assert_eq!(name(seen.clone().sees(&layout(3, 6, 2))).as_deref(), Some("layout-went-back"));
-        assert_eq!(name(seen.clone().sees(&layout(5, 5, 1))).as_deref(), Some("layout-went-back"));
+        assert_eq!(name(seen.clone().sees(&layout(3, 6, 2))).as_deref(), Some("layout-regressed"));
+        assert_eq!(name(seen.clone().sees(&layout(5, 5, 1))).as_deref(), Some("layout-regressed"));
         let two = name(seen.clone().sees(&layout(4, 6, 1)));
         assert_eq!(two.as_deref(), Some("two-owners-in-a-term"));
-        // Another cluster has versions and terms of its own.
+        // Versions and terms of different clusters are unrelated.
         let other = Layout { cluster: Some(ClusterId(2)), ..layout(1, 1, 1) };
         assert_eq!(name(seen.sees(&other)), None);
     }
 
     #[test]
-    fn whoever_asks_in_time_counts_on_what_it_had_seen_and_no_more() {
+    fn bound_covers_only_observed_content_of_the_same_shard() {
         let of = (ClusterId(1), LogId(7));
         let mut guarantees = Guarantees::default();
         let before = guarantees.bound();
         guarantees.saw(of, Index(9), false);
-        // Nothing has content: wherever a copy stands it has all there is.
+        // No entry has content, so a copy at any position is up to date.
         let content = Content::default();
         let who = || "a client".to_owned();
         assert!(before.holds(who, of, Index(1), &content, true).is_ok());

@@ -1,9 +1,10 @@
-//! Histories of registers, as clients saw them: each must be linearizable.
+//! Checks that the register histories observed by clients are linearizable.
 //!
-//! This knows nothing of logs and positions; it is a second judge beside the one that goes by them
-//! (`workloads`). The search is that of Wing, Gong and Lowe, by `todc-utils`. Its cost grows with what is
-//! open at one time, so a history is short: then clients go on with another register. What may have been
-//! done or not stays open to the end, where it does no harm if it never was.
+//! This check ignores logs and positions, so it is independent of the position-based check in
+//! `workloads`. It uses the Wing-Gong-Lowe search from `todc-utils`, whose cost grows with the
+//! number of concurrent operations. Clients therefore move to a new register once a history reaches
+//! a size limit. An operation with an unknown outcome stays open until the end, so that it can be
+//! ordered last if it never took effect.
 
 use std::collections::BTreeMap;
 
@@ -14,36 +15,36 @@ use todc_utils::specifications::Specification;
 
 use crate::outcome::Violation;
 
-/// So many requests of one register may be of unknown outcome, or under way.
+/// The maximum number of operations on one register that are in flight or have an unknown outcome.
 const OPEN_MAX: usize = 6;
 
-/// What was asked of a register.
+/// An operation on a register.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Did {
-    /// To read it.
+    /// Reads the value.
     Read,
-    /// To set it.
+    /// Writes a value.
     Set(i64),
-    /// To set it to the second if it holds the first.
+    /// Compare-and-swap, with the expected and the new value.
     Swap(i64, i64),
 }
 
-/// What came of it.
+/// The outcome of an operation as seen by the client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// It is done; of a swap nothing is said but that it ran.
+    /// The operation was applied. For a swap, whether the comparison succeeded is unknown.
     Done,
-    /// It held this.
+    /// A read returned this value.
     Held(Option<i64>),
-    /// Whether it was changed.
+    /// A swap was executed, and this tells whether the comparison succeeded.
     Swapped(bool),
-    /// It was not done, for certain.
+    /// The operation was definitely not applied.
     Nothing,
-    /// It may be done or not.
+    /// The operation may or may not have been applied.
     Unknown,
 }
 
-/// A shard.
+/// Identifies a shard across clusters.
 type Of = (ClusterId, LogId);
 
 #[derive(Clone, Debug)]
@@ -57,7 +58,7 @@ struct Call {
 #[derive(Clone, Debug, Default)]
 struct Register {
     calls: Vec<Call>,
-    /// Who has answered.
+    /// The shards that replied to operations on this register.
     of: Vec<Of>,
 }
 
@@ -65,16 +66,16 @@ struct Register {
 #[derive(Clone, Debug, Default)]
 pub struct Histories {
     registers: BTreeMap<i64, Register>,
-    /// Orders what happens.
+    /// A logical clock that orders calls and responses.
     last: u64,
 }
 
-/// A request with its outcome, as the search takes it.
+/// An operation with its result, in the form that the checker takes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Step {
     Read(Option<i64>),
     Set(i64),
-    /// What it found, what it set; whether it did; `None`: nobody said.
+    /// The expected value, the new value, and whether the comparison succeeded, if known.
     Swap(i64, i64, Option<bool>),
 }
 
@@ -107,7 +108,7 @@ impl Register {
         self.calls.iter().filter(open).count()
     }
 
-    /// As the search takes it: what is open ends behind everything else.
+    /// Converts the history for the checker. Open operations complete after all others.
     fn actions(&self) -> Vec<(usize, Action<Step>)> {
         let mut timed = Vec::new();
         for (process, call) in self.calls.iter().enumerate() {
@@ -138,14 +139,15 @@ impl Register {
 }
 
 impl Histories {
-    /// Whether the next request is better asked of another register.
+    /// Whether a register's history has reached its limit, so that clients should use another
+    /// register.
     #[must_use]
     pub fn is_full(&self, key: i64, most: usize) -> bool {
         let register = self.registers.get(&key);
         register.is_some_and(|held| held.calls.len() >= most || held.open() >= OPEN_MAX)
     }
 
-    /// A client asks for something; under which number.
+    /// Records the start of an operation and returns its number.
     pub fn begins(&mut self, key: i64, by: usize, did: Did) -> u64 {
         self.last += 1;
         let register = self.registers.entry(key).or_default();
@@ -153,7 +155,7 @@ impl Histories {
         register.calls.len() as u64 - 1
     }
 
-    /// It is told what came of it, by a shard.
+    /// Records the outcome of an operation and the shard that replied.
     pub fn ends(&mut self, key: i64, number: u64, outcome: Outcome, of: Option<Of>) {
         self.last += 1;
         let Some(register) = self.registers.get_mut(&key) else { return };
@@ -167,11 +169,11 @@ impl Histories {
         }
     }
 
-    /// Judges all of them but those that lay in several shards of one name, and in shards whose content
-    /// was replaced. How many were judged, and how many were not.
+    /// Checks all histories, except those that span several shards of the same name or whose shard
+    /// was restored. Returns how many were checked and how many were skipped.
     ///
     /// # Errors
-    /// `not-linearizable`.
+    /// `not-linearizable`, with the offending history.
     pub fn judge(&self, replaced: impl Fn(Of) -> bool) -> Result<(u64, u64), Violation> {
         let (mut judged, mut skipped) = (0, 0);
         for (key, register) in &self.registers {
@@ -200,7 +202,7 @@ impl Histories {
 mod tests {
     use super::*;
 
-    /// Requests one after the other, unless one is left open.
+    /// Checks a sequential history. An operation without an outcome stays open.
     fn verdict(steps: &[(Did, Option<Outcome>)]) -> bool {
         let mut histories = Histories::default();
         for (did, outcome) in steps {
@@ -213,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn who_reads_what_was_replaced_before_is_found() {
+    fn detects_stale_read() {
         let set = |value| (Did::Set(value), Some(Outcome::Done));
         let held = |value| (Did::Read, Some(Outcome::Held(value)));
         assert!(verdict(&[held(None), set(1), held(Some(1)), set(2), held(Some(2))]));
@@ -222,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_may_be_done_at_any_time_or_never_but_once() {
+    fn unknown_write_may_apply_at_any_time_but_at_most_once() {
         let set = (Did::Set(1), Some(Outcome::Done));
         let held = |value| (Did::Read, Some(Outcome::Held(value)));
         for unknown in [Some(Outcome::Unknown), None] {
@@ -234,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_certainly_not_done_is_never_read() {
+    fn detects_read_of_rejected_write() {
         let not = (Did::Set(2), Some(Outcome::Nothing));
         let held = |value| (Did::Read, Some(Outcome::Held(value)));
         assert!(verdict(&[not, held(None)]));
@@ -242,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_comparison_is_done_if_and_only_if_it_holds() {
+    fn swap_succeeds_exactly_when_the_value_matches() {
         let set = |value| (Did::Set(value), Some(Outcome::Done));
         let swap = |old, new, done| (Did::Swap(old, new), Some(Outcome::Swapped(done)));
         let held = |value| (Did::Read, Some(Outcome::Held(Some(value))));
@@ -255,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_register_takes_no_more_once_much_is_open() {
+    fn register_is_full_with_too_many_open_operations() {
         let mut histories = Histories::default();
         for value in 0..6 {
             assert!(!histories.is_full(1, 40));

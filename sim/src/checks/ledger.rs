@@ -1,4 +1,4 @@
-//! What is known of one log of a cluster: every entry ever written in it, and what is committed.
+//! The global history of one Raft log: every entry written on any node, and the committed prefix.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,58 +14,57 @@ use super::{Content, Stages, restores};
 use crate::disk::{Shadow, Stub};
 use crate::outcome::{Verdict, Violation};
 
-/// An entry that was written in some log, and the term of the one before it there.
+/// An entry that some node wrote, with the term of its predecessor.
 #[derive(Clone, Debug)]
 pub struct Written {
-    /// The term of the entry before.
+    /// The term of the preceding entry.
     pub previous: Term,
-    /// The entry in short.
+    /// The entry's term and payload hash.
     pub stub: Stub,
     /// The entry.
     pub entry: Entry,
 }
 
-/// One log from its founding to its end, as an observer who sees every disk knows it. That of a
-/// configuration log stands for its cluster.
+/// The full history of one Raft log, as seen by an observer with access to every disk. The ledger
+/// of a configuration log also holds the cluster's configuration history.
 #[derive(Debug)]
 pub struct Ledger {
-    /// Which cluster.
+    /// The cluster.
     pub cluster: ClusterId,
-    /// Which of its logs.
+    /// The log within the cluster.
     pub log: LogId,
-    /// What a shard's log has made of its copies; of the configuration log it stays empty.
+    /// The expected content of a shard's copies. Empty for the configuration log.
     pub content: Content,
-    /// What it had made of them where the history begins.
+    /// The content at the start of the history.
     content_before: Content,
-    /// Files that were staged to be the content.
+    /// Files staged for a restore.
     pub stages: Stages,
-    /// Who was elected in which term.
+    /// The leader elected in each term.
     pub leaders: BTreeMap<Term, NodeId>,
-    /// Every entry ever written, by index and term: with one predecessor for each, any two logs
-    /// that agree in an entry agree in all before it.
+    /// Every entry ever written, by index and term. Each has exactly one predecessor, which implies
+    /// Log Matching.
     pub chain: BTreeMap<(Index, Term), Written>,
-    /// The terms of the committed entries, and those of the leaders that committed them; the
-    /// first entry at place 0.
+    /// For each committed entry after the base: its term, and the term of the leader that committed
+    /// it.
     committed: Vec<(Term, Term)>,
-    /// Whose disks held the last entry of each step in which they were committed. Those who leave
-    /// take their disks with them, and what is answered again was safe all the same.
+    /// For each advance of the commit index, the voters that had the entry on disk at that time.
+    /// Needed to check replies to retries after some of those voters have left.
     holders: BTreeMap<Index, BTreeSet<NodeId>>,
-    /// What came before them: the state that a recovery went on with, at this index.
+    /// The index after which the history starts. Nonzero after an unsafe recovery or an import.
     base: Index,
     base_term: Term,
-    /// The version before the first of the history.
+    /// The configuration version before the first one in the history.
     base_version: ConfigVersion,
-    /// The membership that governed the last commit.
+    /// The membership whose quorum made the last commit.
     pub governing: Option<Arc<Membership>>,
-    /// The document after the last committed entry, made by replaying the committed commands.
+    /// The current configuration, obtained by replaying the committed commands.
     document: Option<Configuration>,
-    /// The document in each version, the first at place 0.
+    /// Every committed configuration, oldest first.
     history: Vec<Arc<Configuration>>,
-    /// When each was committed, in nanoseconds.
+    /// When each configuration was committed, in nanoseconds.
     times: Vec<u64>,
-    /// How many servers were removed from the document so far.
     removals: u64,
-    /// Whether the first announcement was seen.
+    /// Whether any node has advertised this cluster yet.
     pub announced: bool,
 }
 
@@ -75,7 +74,7 @@ fn static_owners(document: &Configuration) -> BTreeMap<LogId, String> {
     shards.filter_map(|shard| Some((shard.shard.log, shard.shard.owner.clone()?))).collect()
 }
 
-/// Whether an operator may mean another owner by it.
+/// Whether an operator command is allowed to change static owners.
 fn is_about_owners(command: &ConfigCommand) -> bool {
     matches!(
         command,
@@ -97,7 +96,9 @@ fn keeps_owners(
     for (log, owner) in owners {
         let now = after.shard_of(*log).and_then(|shard| shard.shard.owner.as_ref());
         if now != Some(owner) {
-            let detail = format!("{log:?} was {owner}'s, and is {now:?}'s after {command:?}");
+            let detail = format!(
+                "the static owner of {log:?} changed from {owner} to {now:?} after {command:?}"
+            );
             return Err(Violation::new("static-owner-replaced", detail));
         }
     }
@@ -105,7 +106,7 @@ fn keeps_owners(
 }
 
 impl Ledger {
-    /// Of a log of which nothing is known yet.
+    /// Creates an empty ledger.
     #[must_use]
     pub fn new(cluster: ClusterId, log: LogId) -> Self {
         Self {
@@ -130,8 +131,8 @@ impl Ledger {
         }
     }
 
-    /// Of a cluster that begins with what a survivor of another held: its first entry is the
-    /// snapshot at `at`, of `term`.
+    /// Creates the configuration ledger of a cluster produced by an unsafe recovery. Its history
+    /// starts with the survivor's snapshot at index `at` and `term`.
     #[must_use]
     pub fn recovered(document: Configuration, at: Index, term: Term, survivor: Membership) -> Self {
         let mut ledger = Self::new(document.cluster, LogId::CONFIGURATION);
@@ -146,12 +147,12 @@ impl Ledger {
         ledger
     }
 
-    /// Of a shard's log that goes on in another cluster with what a survivor of this one holds: its
-    /// history begins with that. `given_up` is that of the same log in the cluster that it comes from,
-    /// and the last entry that the survivor's log had there.
+    /// Creates the ledger of a shard after an unsafe recovery, starting from the survivor's `log`.
+    /// `given_up` holds the shard's ledger in the abandoned cluster and the survivor's last entry
+    /// there.
     ///
     /// # Errors
-    /// If the survivor's log cannot be replayed.
+    /// Fails if the survivor's log cannot be replayed.
     pub fn carried_over(
         log: &Shadow,
         given_up: Option<(&Self, (Index, Term))>,
@@ -168,7 +169,8 @@ impl Ledger {
         Ok(ledger)
     }
 
-    /// Of a shard's log that begins behind `base` with what this one has made of its copies.
+    /// Creates the ledger of a shard imported from this one. Its log starts after `base`, with this
+    /// shard's current content.
     #[must_use]
     pub fn brought(&self, cluster: ClusterId, log: LogId, base: &Snapshot) -> Self {
         let mut ledger = Self::new(cluster, log);
@@ -179,14 +181,15 @@ impl Ledger {
         ledger
     }
 
-    /// What the copies hold in a log that ends with this entry, committed or not. One that holds no
-    /// entry has not come to what this history begins behind either.
+    /// Replays the log that ends with the given entry, whether committed or not. An empty log
+    /// yields empty content, because such a node never received the base either.
     fn content_at(&self, index: Index, term: Term) -> Result<Content, Violation> {
         if index == Index::ZERO {
             return Ok(Content::default());
         }
         if index < self.base {
-            let detail = format!("entry {index} of term {term} is before entry {}", self.base);
+            let detail =
+                format!("entry {index} of term {term} precedes the log's base {}", self.base);
             return Err(Violation::new("log-of-unknown-entries", detail));
         }
         let (mut at, mut entries) = ((index, term), Vec::new());
@@ -204,13 +207,13 @@ impl Ledger {
         Ok(content)
     }
 
-    /// The stage that the committed entry at a position makes the content, if it does.
+    /// The stage that the entry at a position restores, if it is a restore entry.
     #[must_use]
     pub fn restored_at(&self, at: Position) -> Option<StageId> {
         self.chain.get(&(at.index, at.term)).and_then(|written| restores(&written.entry.payload))
     }
 
-    /// Whether a file with such a hash has become the content.
+    /// Whether a committed entry restored a file whose hash satisfies the predicate.
     pub fn has_restored(&self, is_it: impl Fn([u8; 32]) -> bool) -> bool {
         let done = self.content.replaced().filter_map(|index| {
             let term = self.committed_term(index)?;
@@ -219,7 +222,7 @@ impl Ledger {
         done.into_iter().any(|held| is_it(held.hash().hash))
     }
 
-    /// Where the history begins: what is before it was never compared.
+    /// The index after which the history starts. Earlier entries are not checked.
     #[must_use]
     pub fn base(&self) -> Index {
         self.base
@@ -241,7 +244,7 @@ impl Ledger {
         self.committed.get(place).map(|(term, _)| *term)
     }
 
-    /// All up to `to` was committed, on these disks.
+    /// Records the voters that had entry `to` on disk when it was committed.
     pub fn held_by(&mut self, to: Index, holders: BTreeSet<NodeId>) {
         self.holders.insert(to, holders);
     }
@@ -252,8 +255,8 @@ impl Ledger {
         self.holders.range(index..).next().is_some_and(|(_, holders)| holders.contains(&node))
     }
 
-    /// The last entry that was committed by a leader of a term before `term`, and its own term:
-    /// the leader of `term` must hold it.
+    /// The index and term of the last entry committed by a leader of a term before `term`. The
+    /// leader of `term` must have this entry.
     #[must_use]
     pub fn committed_before(&self, term: Term) -> Option<(Index, Term)> {
         let count = self.committed.partition_point(|(_, by)| *by < term);
@@ -262,54 +265,55 @@ impl Ledger {
         Some((Index(self.base.0 + count as u64), last))
     }
 
-    /// How many servers were removed from the document so far.
+    /// The number of servers removed from the configuration so far.
     #[must_use]
     pub fn removals(&self) -> u64 {
         self.removals
     }
 
-    /// The document after the last committed entry.
+    /// The configuration after the last committed entry.
     #[must_use]
     pub fn document(&self) -> Option<&Configuration> {
         self.document.as_ref()
     }
 
-    /// The document in a version that was committed.
+    /// The configuration with the given version, if that version is committed.
     #[must_use]
     pub fn version(&self, version: ConfigVersion) -> Option<&Arc<Configuration>> {
         let place = usize::try_from(version.0.checked_sub(self.base_version.0 + 1)?).ok()?;
         self.history.get(place)
     }
 
-    /// The latest version that was committed.
+    /// The latest committed configuration.
     #[must_use]
     pub fn latest(&self) -> Option<&Arc<Configuration>> {
         self.history.last()
     }
 
-    /// The latest version in which a log is that of a shard.
+    /// The latest configuration that contains the shard with this log.
     #[must_use]
     pub fn last_with(&self, log: LogId) -> Option<&Configuration> {
         self.history.iter().rev().find(|held| held.shard_of(log).is_some()).map(AsRef::as_ref)
     }
 
-    /// Whether a version was committed before the history begins, in a cluster that was given up.
+    /// Whether a version belongs to the abandoned cluster from which this one was recovered.
     #[must_use]
     pub fn is_before(&self, version: ConfigVersion) -> bool {
         version <= self.base_version
     }
 
-    /// When a version was committed; one that a recovery began with was always there.
+    /// When a version was committed, in nanoseconds. The first version after a recovery has time 0.
     #[must_use]
     pub fn version_since(&self, version: ConfigVersion) -> Option<u64> {
         let place = usize::try_from(version.0.checked_sub(self.base_version.0 + 1)?).ok()?;
         self.times.get(place).copied()
     }
 
-    /// Notes an entry that is written somewhere.
+    /// Records an entry that a node writes after an entry of term `previous`.
     ///
     /// # Errors
-    /// `log-matching` if another entry, or one with another past, bears its index and term.
+    /// `log-matching` if an entry with the same index and term has a different payload or
+    /// predecessor.
     pub fn write(&mut self, previous: Term, entry: &Entry) -> Verdict {
         let stub = Stub::of(entry);
         if let Some(known) = self.chain.get(&(entry.index, entry.term)) {
@@ -338,15 +342,16 @@ impl Ledger {
         self.history.iter().map(AsRef::as_ref)
     }
 
-    /// The next entry is committed, by the leader of `by`: `term` is that of the entry behind the
-    /// last committed one.
+    /// Commits and applies the next entry. `term` is the entry's term and `by` the term of the
+    /// committing leader.
     ///
     /// # Errors
-    /// `commit-of-unknown-entry` if nobody ever wrote it.
+    /// `commit-of-unknown-entry` if no node ever wrote the entry, or any violation found while
+    /// applying it.
     pub fn extend(&mut self, term: Term, by: Term, now: u64) -> Verdict {
         let index = self.commit().next();
         let Some(written) = self.chain.get(&(index, term)) else {
-            let detail = format!("entry {index} of term {term} is committed, but nobody wrote it");
+            let detail = format!("entry {index} of term {term} is committed but was never written");
             return Err(Violation::new("commit-of-unknown-entry", detail));
         };
         self.committed.push((term, by));
@@ -355,10 +360,10 @@ impl Ledger {
         }
         if let Payload::Data(bytes) = &written.entry.payload {
             let Some(command) = decode_command(bytes) else {
-                let detail = format!("entry {index} of term {term}");
+                let detail = format!("committed entry {index} of term {term} cannot be decoded");
                 return Err(Violation::new("committed-entry-does-not-decode", detail));
             };
-            // A command that is refused changes nothing, on every node alike.
+            // A rejected command is a no-op on every node.
             let before = self.document.as_ref().map_or(0, |held| held.version.0);
             let owners = self.document.as_ref().map(static_owners).unwrap_or_default();
             let _refused = configuration::apply(&mut self.document, &command);
@@ -379,11 +384,18 @@ impl Ledger {
         // `World::check_archives` verifies the archived shards.
         let archived = if archives { document.archived_shards().count() } else { 0 };
         if (brings || archives) && document.servers.len() != 1 {
-            let detail = format!("cluster {:?} brings databases, and has others", self.cluster);
-            return Err(Violation::new("brings-what-others-hold", detail));
+            let detail = format!(
+                "cluster {:?} dissolves to import or archive its databases but does not have \
+                 exactly one server",
+                self.cluster
+            );
+            return Err(Violation::new("import-from-multi-server-cluster", detail));
         }
         if document.dissolved_into.is_some() && !brings && document.shards().count() > archived {
-            let detail = format!("cluster {:?} has dissolved with databases", self.cluster);
+            let detail = format!(
+                "cluster {:?} dissolved with databases that were neither imported nor archived",
+                self.cluster
+            );
             return Err(Violation::new("dissolved-with-databases", detail));
         }
         if let Some(before) = self.history.last() {

@@ -1,4 +1,4 @@
-//! What a node says must be implied by what is durable on its disk.
+//! Checks that a node sends a message only after the state it depends on is durable.
 
 use quorate_core::raft::{Body, Message};
 use quorate_core::wire::{Announce, Packet};
@@ -9,11 +9,11 @@ use crate::disk::Directory;
 use crate::outcome::{Verdict, Violation};
 
 impl Checks {
-    /// The owner of `directory` sends `packet` to `to`.
+    /// Checks a packet that the node on `directory` sends to `to`.
     ///
     /// # Errors
-    /// `vote-not-durable`, `vote-given-twice`, `append-not-durable`, `term-not-durable`,
-    /// `start-not-durable`, `welcome-not-durable`, `cluster-not-durable`.
+    /// `vote-not-durable`, `voted-twice`, `append-not-durable`, `term-not-durable`,
+    /// `incarnation-not-durable`, `welcome-not-durable` or `cluster-not-durable`.
     pub fn sends(&mut self, directory: &Directory, to: NodeId, packet: &Packet) -> Verdict {
         let node = directory.node;
         match packet {
@@ -25,15 +25,21 @@ impl Checks {
                 if directory.durable.identity.starts.last() == Some(&hello.start) {
                     return Ok(());
                 }
-                let detail = format!("{node:?} greets {to:?} with {:?}", hello.start);
-                Err(Violation::new("start-not-durable", detail))
+                let detail = format!(
+                    "{node:?} sends Hello to {to:?} with incarnation {:?}, which is not durable",
+                    hello.start
+                );
+                Err(Violation::new("incarnation-not-durable", detail))
             }
             Packet::Welcome { start } => {
                 let kept = directory.remembers(to);
                 if kept.is_some_and(|kept| kept.number >= start.number) {
                     return Ok(());
                 }
-                let detail = format!("{node:?} welcomes {start:?} of {to:?}, durable is {kept:?}");
+                let detail = format!(
+                    "{node:?} welcomes incarnation {start:?} of {to:?}, but has only stored \
+                     {kept:?}"
+                );
                 Err(Violation::new("welcome-not-durable", detail))
             }
             Packet::Info(info) => self.tells_cluster(directory, info.cluster),
@@ -41,10 +47,10 @@ impl Checks {
         }
     }
 
-    /// The owner of `directory` multicasts `announce`.
+    /// Checks an announcement that the node on `directory` multicasts.
     ///
     /// # Errors
-    /// `cluster-not-durable`.
+    /// `cluster-not-durable` if it advertises a cluster that is not durable on its disk.
     pub fn announces(&mut self, directory: &Directory, announce: &Announce) -> Verdict {
         self.tells_cluster(directory, announce.cluster)
     }
@@ -53,14 +59,15 @@ impl Checks {
         let Some(cluster) = cluster else { return Ok(()) };
         let log = &directory.durable_log;
         let ledger = self.ledger(cluster);
-        // Whoever names a cluster first must be its founder: nobody else can know of it.
+        // The first node to advertise a cluster must have bootstrapped it, so its log cannot be
+        // empty.
         let founded = ledger.announced || log.last_index() > Index::ZERO;
         ledger.announced = true;
         if log.cluster == Some(cluster) && founded {
             return Ok(());
         }
         let detail = format!(
-            "{:?} names {cluster:?}; its disk holds {:?} and a log of {}",
+            "{:?} advertises {cluster:?}, but its disk has cluster {:?} and last log index {}",
             directory.node,
             log.cluster,
             log.last_index()
@@ -86,8 +93,8 @@ impl Checks {
                     return Ok(());
                 }
                 let detail =
-                    format!("{node:?} gives {before:?} and {to:?} its vote in term {term}");
-                Err(Violation::new("vote-given-twice", detail))
+                    format!("{node:?} votes for both {before:?} and {to:?} in term {term}");
+                Err(Violation::new("voted-twice", detail))
             }
             Body::Appended { matched } => appended(directory, log, term, *matched),
             Body::Append { .. } | Body::Heartbeat { .. } | Body::Install { .. } => {
@@ -103,7 +110,8 @@ fn voted(directory: &Directory, log: LogId, term: Term, candidate: NodeId) -> Ve
         return Ok(());
     }
     let detail = format!(
-        "{:?} says it votes for {candidate:?} in term {term} of {log:?}; durable is {:?}",
+        "{:?} sends a vote for {candidate:?} in term {term} of {log:?}, but its durable state is \
+         {:?}",
         directory.node,
         directory.durable_log_of(log).map(|held| held.hard)
     );
@@ -116,11 +124,14 @@ fn appended(directory: &Directory, log: LogId, term: Term, matched: Index) -> Ve
     }
     in_term(directory, log, term)?;
     let (Some(log), Some(written)) = (directory.durable_log_of(log), directory.written(log)) else {
-        let detail =
-            format!("{:?} says that it holds {matched} of {log:?}: no log", directory.node);
+        let detail = format!(
+            "{:?} acknowledges index {matched} of {log:?} but does not have that log",
+            directory.node
+        );
         return Err(Violation::new("append-not-durable", detail));
     };
-    // The log in writing may have been cut since: what is durable must agree with it so far.
+    // Pending writes may have truncated the log since. The durable log must match them up to the
+    // acknowledged index.
     let agrees = match written.term_at(matched) {
         Some(term) => log.covers(matched, term),
         None => log.last_index() >= matched,
@@ -129,7 +140,8 @@ fn appended(directory: &Directory, log: LogId, term: Term, matched: Index) -> Ve
         return Ok(());
     }
     let detail = format!(
-        "{:?} says in term {term} that it holds {matched}; durable is its log to {}",
+        "{:?} acknowledges index {matched} in term {term}, but its durable log (last index {}) \
+         lacks that entry",
         directory.node,
         log.last_index()
     );
@@ -142,7 +154,9 @@ fn in_term(directory: &Directory, log: LogId, term: Term) -> Verdict {
     if held >= term {
         return Ok(());
     }
-    let detail =
-        format!("{:?} speaks in term {term} of {log:?}, durable is {held}", directory.node);
+    let detail = format!(
+        "{:?} sends a message in term {term} of {log:?}, but its durable term is {held}",
+        directory.node
+    );
     Err(Violation::new("term-not-durable", detail))
 }

@@ -1,9 +1,8 @@
-//! The invariants: what must hold whatever the world does to the nodes.
+//! Safety invariants that must hold under any fault.
 //!
-//! Every check judges by the disks and by what is sent, never by what a node says of itself, and
-//! what is enough it works out for itself. Incremental checks follow every event; a sweep looks at
-//! everything from time to time. Each check is a function of plain values, so that a test can hand
-//! it a history that is wrong and see it found.
+//! The checks rely on the disks and on the messages sent, not on the status that nodes report, and
+//! they compute quorums independently of core. Incremental checks run after every event, and a full
+//! sweep runs periodically. Each check takes plain values, so tests can feed it an invalid history.
 
 mod content;
 pub mod copies;
@@ -37,34 +36,33 @@ pub use sessions::{Meant, Sent};
 
 use crate::outcome::{Verdict, Violation};
 
-/// Everything the checks remember.
+/// The state of all invariant checks.
 #[derive(Debug, Default)]
 pub struct Checks {
     ledgers: Vec<Ledger>,
-    /// Those of the logs of shards.
+    /// The ledgers of shard logs.
     shards: BTreeMap<(ClusterId, LogId), Ledger>,
     /// Every vote that was ever sent.
     votes: BTreeMap<(NodeId, LogId, Term), NodeId>,
-    /// What clients did and saw.
+    /// The history of client requests and replies.
     pub workloads: workloads::Workloads,
-    /// What is known of copies.
     copies: copies::Known,
-    /// The time, in nanoseconds.
+    /// The simulated time in nanoseconds.
     pub now: u64,
     acknowledged: Vec<Acknowledged>,
-    /// Clusters that an operator has given up, and the one that a survivor went on with.
+    /// Clusters abandoned by an unsafe recovery, each with the cluster that replaced it.
     given_up: Vec<(ClusterId, ClusterId)>,
 }
 
-/// The most outputs one input may cause.
+/// The maximum number of outputs that one input may produce.
 pub const OUTPUTS_MAX: usize = 4_096;
-/// The most batches that may be outstanding.
+/// The maximum number of pending write batches per node.
 pub const PENDING_MAX: usize = 512;
-/// The most dials under way at once.
+/// The maximum number of concurrent dials per node.
 pub const DIALS_MAX: usize = 256;
 
 impl Checks {
-    /// The ledger of a cluster; a new one if nothing is known of it yet.
+    /// The ledger of a cluster's configuration log, created on first use.
     pub fn ledger(&mut self, cluster: ClusterId) -> &mut Ledger {
         let known = self.ledgers.iter().position(|ledger| ledger.cluster == cluster);
         let place = known.unwrap_or_else(|| {
@@ -74,13 +72,13 @@ impl Checks {
         &mut self.ledgers[place]
     }
 
-    /// The ledger of a cluster, if anything is known of it.
+    /// The ledger of a cluster's configuration log, if it exists.
     #[must_use]
     pub fn known(&self, cluster: ClusterId) -> Option<&Ledger> {
         self.ledgers.iter().find(|ledger| ledger.cluster == cluster)
     }
 
-    /// The ledger of a log of a cluster; a new one if nothing is known of it yet.
+    /// The ledger of any log of a cluster, created on first use.
     pub fn ledger_of(&mut self, cluster: ClusterId, log: LogId) -> &mut Ledger {
         match log {
             LogId::CONFIGURATION => self.ledger(cluster),
@@ -91,55 +89,55 @@ impl Checks {
         }
     }
 
-    /// The ledger of a shard's log, if anything is known of it.
+    /// The ledger of a shard's log, if it exists.
     #[must_use]
     pub fn shard(&self, cluster: ClusterId, log: LogId) -> Option<&Ledger> {
         self.shards.get(&(cluster, log))
     }
 
-    /// All logs of shards.
+    /// The ledgers of all shards in all clusters.
     pub fn shards(&self) -> impl Iterator<Item = &Ledger> {
         self.shards.values()
     }
 
-    /// The logs of a cluster's shards.
+    /// The ledgers of one cluster's shards.
     pub fn shards_of(&self, cluster: ClusterId) -> impl Iterator<Item = &Ledger> {
         let all = (cluster, LogId(0))..=(cluster, LogId(u64::MAX));
         self.shards.range(all).map(|(_, ledger)| ledger)
     }
 
-    /// A shard's log goes on in a cluster that a survivor went on with.
+    /// Adds the ledger of a shard that was carried over by an unsafe recovery.
     pub fn carries_over(&mut self, ledger: Ledger) {
         self.shards.insert((ledger.cluster, ledger.log), ledger);
     }
 
-    /// An operator has given `from` up; `ledger` begins with what its survivor held.
+    /// Records an unsafe recovery, which abandons cluster `from` and starts the one in `ledger`.
     pub fn recovers(&mut self, from: ClusterId, ledger: Ledger) {
         self.given_up.push((from, ledger.cluster));
         self.ledgers.push(ledger);
     }
 
-    /// Whether an operator has given the cluster up.
+    /// Whether the cluster was abandoned by an unsafe recovery.
     #[must_use]
     pub fn is_given_up(&self, cluster: ClusterId) -> bool {
         self.given_up.iter().any(|(from, _)| *from == cluster)
     }
 
-    /// All of them, in the order in which they were founded.
+    /// The configuration ledgers of all clusters, in order of creation.
     #[must_use]
     pub fn ledgers(&self) -> &[Ledger] {
         &self.ledgers
     }
 }
 
-/// Whether a queue is within its bound.
+/// Checks that the length of a queue is within its bound.
 ///
 /// # Errors
-/// `queue-unbounded`.
+/// `queue-unbounded` if it is not.
 pub fn bounded(node: NodeId, what: &str, length: usize, bound: usize) -> Verdict {
     if length <= bound {
         return Ok(());
     }
-    let detail = format!("{node:?} has {length} {what}, allowed are {bound}");
+    let detail = format!("{node:?} has {length} {what}, but the limit is {bound}");
     Err(Violation::new("queue-unbounded", detail))
 }

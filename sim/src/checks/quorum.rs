@@ -1,16 +1,17 @@
-//! What is enough, once more: written apart from core's `Quorum`, so that a mistake there is seen.
+//! A second implementation of quorums, independent of core's `Quorum` so that bugs there are
+//! detected.
 
 use quorate_core::NodeId;
 use quorate_core::raft::{Half, Membership};
 
-/// How a half decided.
+/// Whether and how a set of nodes forms a quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Sway {
-    /// Not enough.
+    /// It is not a quorum.
     No,
-    /// A majority.
+    /// It is a strict majority.
     Majority,
-    /// Exactly half of them, the tie-breaker among these.
+    /// It is exactly half of the voters and includes the tie-breaker.
     TieBreak,
 }
 
@@ -27,8 +28,9 @@ fn sway(half: &Half, agrees: &dyn Fn(NodeId) -> bool) -> Sway {
     }
 }
 
-/// Whether those for which `agrees` holds can decide: of a joint membership both halves must. Says
-/// whether it took the tie-breaker in any half.
+/// Evaluates whether the nodes that satisfy `agrees` form a quorum. A joint membership needs a
+/// quorum in both voter sets, and the result is a tie-break if either of them needed the
+/// tie-breaker.
 #[must_use]
 pub fn decides(membership: &Membership, agrees: &dyn Fn(NodeId) -> bool) -> Sway {
     let incoming = sway(&membership.incoming, agrees);
@@ -40,17 +42,17 @@ pub fn decides(membership: &Membership, agrees: &dyn Fn(NodeId) -> bool) -> Sway
     }
 }
 
-/// Whether those for which `agrees` holds can decide.
+/// Whether the nodes that satisfy `agrees` form a quorum.
 #[must_use]
 pub fn is_enough(membership: &Membership, agrees: &dyn Fn(NodeId) -> bool) -> bool {
     decides(membership, agrees) != Sway::No
 }
 
-/// The most voters for which [`are_disjoint`] tries every subset.
+/// The maximum number of voters for which [`are_disjoint`] searches.
 pub const VOTERS_MAX: usize = 18;
 
-/// Two groups that have nobody in common, one able to decide in `one` and the other in `two`, found
-/// by trying every subset; `None` if there are none, so that any two decisions share a voter.
+/// Searches all subsets for a quorum of `one` and a quorum of `two` that have no voter in common.
+/// Returns `None` if all quorums intersect, or if there are more than [`VOTERS_MAX`] voters.
 #[must_use]
 pub fn are_disjoint(one: &Membership, two: &Membership) -> Option<(Vec<NodeId>, Vec<NodeId>)> {
     let mut everyone = one.voters();
@@ -92,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn half_with_the_tie_breaker_is_enough_and_half_without_is_not() {
+    fn half_of_the_voters_is_a_quorum_only_with_the_tie_breaker() {
         let pair = simple(half(&[1, 2], Some(1)));
         assert_eq!(decides(&pair, &|id| id == NodeId(1)), Sway::TieBreak);
         assert_eq!(decides(&pair, &|id| id == NodeId(2)), Sway::No);
@@ -102,14 +104,14 @@ mod tests {
     }
 
     #[test]
-    fn learners_and_strangers_never_count() {
+    fn learners_and_non_members_never_count() {
         let mut membership = simple(half(&[1, 2, 3], Some(1)));
         membership.learners.insert(NodeId(9));
         assert!(!is_enough(&membership, &|id| id.0 == 9 || id.0 == 1 || id.0 == 7));
     }
 
     #[test]
-    fn the_unsafe_single_step_of_the_design_is_found() {
+    fn single_step_change_has_disjoint_quorums_but_joint_change_does_not() {
         // {t, b} -> {t, b, c}: {t} and {b, c} are disjoint.
         let before = simple(half(&[1, 2], Some(1)));
         let after = simple(half(&[1, 2, 3], Some(1)));

@@ -1,5 +1,5 @@
-//! Sessions of a shard: what every copy must note of them, worked out beside the copies from the
-//! committed entries, and that each operation of a client was done once.
+//! Reference model of a shard's client sessions, computed from the committed entries. Checks that
+//! every copy stores the same session records and that each operation is applied exactly once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,38 +11,39 @@ use quorate_core::shard::{Kept, Name, Ran, Records, Reply, Session, SessionId, S
 use crate::hash::mix_bytes;
 use crate::outcome::{Verdict, Violation};
 
-/// A request of a session: [`SessionId::key`], and its sequence.
+/// Identifies a request in a session: [`SessionId::key`] and the sequence number.
 pub type Sent = (u64, u64);
 
-/// What a client means by a request.
+/// The application-level operation behind a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Meant {
-    /// Names the operation, whatever it is sent as.
+    /// A unique operation id that stays the same across sessions and sequence numbers.
     pub operation: u64,
-    /// The counter to which it adds one.
+    /// The counter that the operation increments, if any.
     pub adds: Option<i64>,
 }
 
-/// What is known of one shard's sessions.
+/// The expected session state of one shard.
 #[derive(Clone, Debug, Default)]
 pub struct Sessions {
-    /// As every copy notes them at the last position.
+    /// The sessions that every copy must store at the last position.
     held: BTreeMap<u64, Session>,
-    /// The sum over all notes, from which position on.
+    /// A checksum of all session records, from each index on.
     sums: Vec<(Index, u64)>,
-    /// What clients mean by what they send.
+    /// The operation behind each request that was sent.
     meant: BTreeMap<Sent, Meant>,
-    /// Up to where clients have said, at most, that they have their answers.
+    /// Per session, the highest sequence number whose reply the client has acknowledged.
     acknowledged: BTreeMap<u64, u64>,
-    /// Everything that has run, as which entry, and what it was answered.
+    /// Every executed request, with its position and stored reply.
     ran: BTreeMap<Sent, (Position, Ran)>,
-    /// Operations that have run.
+    /// The request that applied each operation.
     done: BTreeMap<u64, Sent>,
-    /// Sessions of which somebody was told.
+    /// Session ids that were returned to clients.
     told: BTreeSet<SessionId>,
-    /// What the counters hold by that, at least.
+    /// The minimum expected value of each counter.
     counted: BTreeMap<i64, i64>,
-    /// How much more they may hold: by requests whose answers found no room.
+    /// Possible further increments per counter, from requests whose replies were too large to
+    /// store.
     uncertain: BTreeMap<i64, i64>,
 }
 
@@ -55,37 +56,40 @@ fn violation(invariant: &str, detail: String) -> Violation {
 }
 
 impl Sessions {
-    /// A client sends a request.
+    /// Records a request that a client sends, and the sequence number that it acknowledges.
     pub fn sends(&mut self, sent: Sent, meant: Meant, acknowledged: u64) {
         self.meant.insert(sent, meant);
         let known = self.acknowledged.entry(sent.0).or_default();
         *known = (*known).max(acknowledged);
     }
 
-    /// The same, of a history that gives up its end.
+    /// Copies the record of sent requests from `other`, so that a log can be replayed from its
+    /// base.
     pub(super) fn meaning_as(mut self, other: &Self) -> Self {
         self.meant.clone_from(&other.meant);
         self.acknowledged.clone_from(&other.acknowledged);
         self
     }
 
-    /// Whether every copy knows a session at the last position.
+    /// Whether the session exists at the last position.
     #[must_use]
     pub fn knows(&self, id: SessionId) -> bool {
         self.held.get(&id.key()).is_some_and(|session| session.term == id.at.term)
     }
 
-    /// As which entry a request has run.
+    /// The position at which a request was executed, if it was.
     #[must_use]
     pub fn ran_at(&self, sent: Sent) -> Option<Position> {
         self.ran.get(&sent).map(|(at, _)| *at)
     }
 
-    /// A committed entry says something of sessions.
+    /// Applies the session records of a committed entry.
     ///
     /// # Errors
-    /// `ran-in-no-session`, `ran-twice`, `ran-unasked`, `done-twice` if the operation has run as
-    /// another request.
+    /// - `executed-without-session`: a request was executed in an expired session.
+    /// - `request-executed-twice`: a request was executed before.
+    /// - `unsent-request-executed`: no client sent the request.
+    /// - `operation-applied-twice`: the operation was already applied by a different request.
     pub(super) fn take(&mut self, at: Position, records: &Records) -> Verdict {
         let mut sum = self.sum_at(at.index);
         let over = self.held.iter().filter(|(_, session)| session.ends() <= records.time);
@@ -122,8 +126,8 @@ impl Sessions {
         let sent = (ran.key, ran.sequence);
         let index = at.index;
         let Some(session) = self.held.get_mut(&ran.key) else {
-            let detail = format!("entry {index} holds {ran:?}, whose session is over");
-            return Err(violation("ran-in-no-session", detail));
+            let detail = format!("entry {index} executes {ran:?} in an expired session");
+            return Err(violation("executed-without-session", detail));
         };
         session.used = session.used.max(time);
         session.acknowledged = session.acknowledged.max(ran.acknowledged);
@@ -131,16 +135,23 @@ impl Sessions {
         let acknowledged = session.acknowledged;
         session.kept.retain(|sequence, _| *sequence > acknowledged);
         if let Some((before, _)) = self.ran.insert(sent, (at, ran.clone())) {
-            let detail = format!("{sent:?} has run as entry {} and as {index}", before.index);
-            return Err(violation("ran-twice", detail));
+            let detail = format!(
+                "request {sent:?} was executed at both index {} and index {index}",
+                before.index
+            );
+            return Err(violation("request-executed-twice", detail));
         }
         let Some(meant) = self.meant.get(&sent) else {
-            let detail = format!("{sent:?} has run as entry {index}, which nobody has sent");
-            return Err(violation("ran-unasked", detail));
+            let detail =
+                format!("request {sent:?} was executed at index {index}, but no client sent it");
+            return Err(violation("unsent-request-executed", detail));
         };
         if let Some(before) = self.done.insert(meant.operation, sent) {
-            let detail = format!("{meant:?} has run as {before:?} and as {sent:?}, entry {index}");
-            return Err(violation("done-twice", detail));
+            let detail = format!(
+                "{meant:?} was applied by request {before:?} and again by {sent:?} at index \
+                 {index}"
+            );
+            return Err(violation("operation-applied-twice", detail));
         }
         match (meant.adds, changed_a_row(ran)) {
             (Some(row), Some(true)) => *self.counted.entry(row).or_default() += 1,
@@ -152,7 +163,7 @@ impl Sessions {
         Ok(())
     }
 
-    /// Another content takes the place of all: it comes without sessions, and with these counters.
+    /// Resets the model after a restore or import, which drops all sessions and sets the counters.
     pub(super) fn begin_anew(&mut self, at: Position, counters: Option<&BTreeMap<i64, Value>>) {
         self.held.clear();
         self.sums.push((at.index, 0));
@@ -165,18 +176,21 @@ impl Sessions {
         self.uncertain.clear();
     }
 
-    /// Each counter holds as many as operations have added to it.
+    /// Checks that each counter equals the number of increments applied to it.
     ///
     /// # Errors
-    /// `counted-otherwise`.
+    /// `counter-mismatch` if one does not.
     pub(super) fn counts(&self, at: Position, rows: Option<&BTreeMap<i64, Value>>) -> Verdict {
         for (row, value) in rows.into_iter().flatten() {
             let counted = self.counted.get(row).copied().unwrap_or(0);
             let most = counted + self.uncertain.get(row).copied().unwrap_or(0);
             if !matches!(value, Value::Integer(held) if (counted..=most).contains(held)) {
                 let index = at.index;
-                let detail = format!("counter {row} is {value:?} at {index}, {counted} were added");
-                return Err(violation("counted-otherwise", detail));
+                let detail = format!(
+                    "counter {row} is {value:?} at index {index}, but {counted} increments were \
+                     applied"
+                );
+                return Err(violation("counter-mismatch", detail));
             }
         }
         Ok(())
@@ -187,10 +201,10 @@ impl Sessions {
         self.sums[..count].last().map_or(0, |(_, sum)| *sum)
     }
 
-    /// Whether a copy that stands at `at` notes what it must.
+    /// Checks the session records of a copy at position `at`.
     ///
     /// # Errors
-    /// `sessions-differ`.
+    /// `sessions-differ` if they are not the expected ones.
     pub fn agrees(&self, who: &str, at: Position, notes: &BTreeMap<u64, Bytes>) -> Verdict {
         let sessions = notes.iter().filter(|(key, _)| **key != Name::KEY);
         let sum = sessions.fold(0, |sum: u64, (key, note)| sum.wrapping_add(sum_of(*key, note)));
@@ -198,25 +212,29 @@ impl Sessions {
             return Ok(());
         }
         let (index, notes) = (at.index, notes.len());
-        let detail = format!("{who} stands at entry {index}; its {notes} sessions are others");
+        let detail = format!(
+            "{who} is at entry {index}, but its {notes} session records differ from the expected \
+             ones"
+        );
         Err(violation("sessions-differ", detail))
     }
 
-    /// Somebody is told that a session is open.
+    /// Checks that a session id returned to a client is unique.
     ///
     /// # Errors
-    /// `session-given-twice`.
+    /// `duplicate-session-id` if it was returned before.
     pub(super) fn opened(&mut self, id: SessionId) -> Verdict {
         if self.told.insert(id) {
             return Ok(());
         }
-        Err(violation("session-given-twice", format!("{id:?}")))
+        Err(violation("duplicate-session-id", format!("{id:?}")))
     }
 
-    /// A request has an answer that is final: it is the one that was committed with it.
+    /// Checks that the final reply to a request matches the result committed with it.
     ///
     /// # Errors
-    /// `answered-otherwise-again`, `superseded-unanswered`.
+    /// `retry-reply-mismatch` if it does not, `superseded-before-acknowledged` if the reply was
+    /// discarded before the client acknowledged it.
     pub(super) fn answered(&self, sent: Sent, reply: &Reply) -> Verdict {
         let ran = self.ran.get(&sent);
         let outcome = ran.and_then(|(_, ran)| ran.outcome());
@@ -225,13 +243,13 @@ impl Sessions {
             Reply::Done { at, rows } => {
                 let same = |known| match known {
                     Some(Ok(known)) => known == *rows,
-                    // There was no room for it.
+                    // The reply was too large to store.
                     None => ran.is_some_and(|(_, ran)| ran.answer.is_empty()),
                     Some(Err(_)) => false,
                 };
                 place(at) && same(outcome)
             }
-            // Of one that found no room the words are not kept.
+            // Ignore the message, which is dropped if the reply is too large to store.
             Reply::Failed(ShardError::Sql(error)) => {
                 let same = |known: SqlError| SqlError { message: error.message.clone(), ..known };
                 outcome.and_then(Result::err).is_some_and(|known| same(known) == *error)
@@ -240,26 +258,30 @@ impl Sessions {
                 place(at) && outcome.is_none_or(|outcome| outcome.is_ok())
             }
             Reply::Failed(ShardError::AlreadyDone { at }) => place(at),
-            // That an interactive transaction is lost is told for good.
+            // This error is final, so the transaction must not have been committed.
             Reply::Failed(ShardError::TransactionLost { .. }) => ran.is_none(),
             Reply::Failed(ShardError::Superseded) => {
                 if self.acknowledged.get(&sent.0).is_some_and(|known| *known >= sent.1) {
                     return Ok(());
                 }
-                let detail = format!("{sent:?} is not said to be answered");
-                return Err(violation("superseded-unanswered", detail));
+                let detail = format!(
+                    "request {sent:?} is reported as superseded, but the client has not \
+                     acknowledged its reply"
+                );
+                return Err(violation("superseded-before-acknowledged", detail));
             }
             _ => true,
         };
         if agrees {
             return Ok(());
         }
-        let detail = format!("{sent:?} has run as {ran:?}, and is answered with {reply:?}");
-        Err(violation("answered-otherwise-again", detail))
+        let detail =
+            format!("request {sent:?} was executed as {ran:?}, but the reply is {reply:?}");
+        Err(violation("retry-reply-mismatch", detail))
     }
 }
 
-/// `None` if there was no room to say so.
+/// Whether a request changed a row, or `None` if its reply was too large to store.
 fn changed_a_row(ran: &Ran) -> Option<bool> {
     let rows = ran.outcome()?.unwrap_or_default();
     Some(rows.iter().any(|rows| rows.affected > 0))

@@ -1,4 +1,5 @@
-//! The full sweep: everything that is committed is still where it cannot be lost.
+//! The periodic full sweep, which checks that committed entries are still on enough disks to
+//! survive any election.
 
 use quorate_core::{Index, LogId, NodeId};
 
@@ -8,12 +9,13 @@ use crate::disk::{Directory, Disks, Shadow};
 use crate::outcome::{Verdict, Violation};
 
 impl Checks {
-    /// Looks at every cluster and every disk.
+    /// Checks every cluster and every disk.
     ///
     /// # Errors
-    /// `committed-can-be-lost` if the voters whose disks lack a committed entry could elect one of
-    /// themselves, `disks-diverged` if a disk holds another entry where one is known to be
-    /// committed there, `dissolved-in-a-circle`, `acknowledged-lost`.
+    /// - `committed-can-be-lost`: the voters that lack a committed entry could elect a leader.
+    /// - `disks-diverged`: a disk marks an entry as committed that is not the committed one.
+    /// - `dissolve-cycle`: clusters have dissolved into each other.
+    /// - `acknowledged-lost`: an acknowledged configuration version is missing.
     pub fn sweep(&self, disks: &Disks) -> Verdict {
         for ledger in self.ledgers() {
             cannot_be_lost(ledger, disks)?;
@@ -49,8 +51,9 @@ impl Checks {
             let Some(next) = next.and_then(|to| self.known(to.into)) else { return Ok(()) };
             at = next;
         }
-        let detail = format!("{:?} and those it dissolved into", ledger.cluster);
-        Err(Violation::new("dissolved-in-a-circle", detail))
+        let detail =
+            format!("the chain of dissolutions starting at {:?} contains a cycle", ledger.cluster);
+        Err(Violation::new("dissolve-cycle", detail))
     }
 }
 
@@ -64,28 +67,29 @@ fn has_what_is_committed(node: NodeId, log: &Shadow, ledger: &Ledger) -> Verdict
         return Ok(());
     }
     let detail = format!(
-        "{node:?} holds entry {to} of {:?} of {:?} as committed, which is of term {term}",
+        "{node:?} has entry {to} of term {:?} of {:?} marked as committed, but the committed \
+         entry has term {term}",
         log.term_at(to),
         log.log
     );
     Err(Violation::new("disks-diverged", detail))
 }
 
-/// Those who could still vote and lack the last committed entry must not be enough to elect one of
-/// their own. Whoever has ended for good votes for nobody.
+/// Checks that the voters that lack the last committed entry do not form a quorum. Retired
+/// directories and nodes with a corrupt log are excluded, because they never vote again.
 fn cannot_be_lost(ledger: &Ledger, disks: &Disks) -> Verdict {
     let commit = ledger.commit();
     let Some(term) = ledger.committed_term(commit) else { return Ok(()) };
     let is_shard = ledger.log != LogId::CONFIGURATION;
     if is_shard && commit == Index(1) {
-        // Whoever has not begun the log yet does not vote in it.
+        // A node does not vote in a shard until it has initialized the log.
         return Ok(());
     }
     let Some(governing) = &ledger.governing else { return Ok(()) };
     let lacks = |id: NodeId| {
         disks.of(id).is_some_and(|directory| {
             let held = directory.durable_log_of(ledger.log);
-            // It may hold it for another cluster.
+            // The log with this id may belong to another cluster.
             let member = !is_shard || directory.durable_log.cluster == Some(ledger.cluster);
             let votes = !directory.abstains_from(ledger.log);
             member && votes && !held.is_some_and(|log| log.covers(commit, term))
@@ -96,8 +100,8 @@ fn cannot_be_lost(ledger: &Ledger, disks: &Disks) -> Verdict {
     }
     let lacking: Vec<NodeId> = governing.voters().into_iter().filter(|id| lacks(*id)).collect();
     let detail = format!(
-        "entry {commit} of term {term} of {:?} of {:?} is missing at {lacking:?}, who can decide \
-         under {governing:?}",
+        "committed entry {commit} of term {term} of {:?} of {:?} is missing on {lacking:?}, which \
+         form a quorum of {governing:?}",
         ledger.log, ledger.cluster
     );
     Err(Violation::new("committed-can-be-lost", detail))

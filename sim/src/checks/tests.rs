@@ -1,5 +1,5 @@
-//! Each check is handed a history that is wrong and must find it, and one that is right and must
-//! let it pass.
+//! Tests of the Raft and configuration checks. Each check must reject an invalid history and accept
+//! a valid one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::outcome::{Verdict, Violation};
 const LOG: LogId = LogId::CONFIGURATION;
 const CLUSTER: ClusterId = ClusterId(77);
 
-/// A world of a few directories and the checks that look at it.
+/// A few directories and the checks that observe them.
 struct Scene {
     checks: Checks,
     disks: Disks,
@@ -44,7 +44,7 @@ fn empty(index: u64, term: u64) -> Entry {
 }
 
 fn data(index: u64, term: u64, command: &ConfigCommand) -> Entry {
-    // The encoding of core's log entries is postcard, as of everything on its wire.
+    // Core encodes log entries with postcard.
     entry(index, term, Payload::Data(postcard::to_allocvec(command).expect("encodes").into()))
 }
 
@@ -73,13 +73,13 @@ fn append(entries: Vec<Entry>) -> StorageOp {
     StorageOp::Append { log: LOG, entries }
 }
 
-/// What one of the invariants says, by its name.
+/// The name of the invariant that a failed check reports.
 fn broken<T: std::fmt::Debug>(verdict: Result<T, Violation>) -> String {
-    verdict.expect_err("the history is wrong").invariant
+    verdict.expect_err("the history is invalid").invariant
 }
 
 impl Scene {
-    /// Directories of the nodes 1 to `nodes`, members of the cluster with empty logs.
+    /// Creates directories for nodes 1 to `nodes`, all cluster members with empty logs.
     fn of(nodes: u128) -> Self {
         let mut scene = Self { checks: Checks::default(), disks: Disks::default() };
         for id in 1..=nodes {
@@ -98,7 +98,7 @@ impl Scene {
         self.disks.get(Self::dir(node))
     }
 
-    /// A node hands out operations; they are checked, and on their way.
+    /// Checks a node's operations and leaves them pending.
     fn write(&mut self, node: u128, ops: Vec<StorageOp>) -> Verdict {
         self.disks.get_mut(Self::dir(node)).written_log.forget_previous();
         for op in &ops {
@@ -111,9 +111,9 @@ impl Scene {
         Ok(())
     }
 
-    /// And they are durable.
+    /// Checks a node's operations and makes them durable.
     fn store(&mut self, node: u128, ops: Vec<StorageOp>) {
-        self.write(node, ops).expect("sound so far");
+        self.write(node, ops).expect("the operations are valid");
         while self.disks.get_mut(Self::dir(node)).sync().is_some() {}
     }
 
@@ -140,7 +140,7 @@ impl Scene {
     }
 }
 
-/// Three voters whose logs begin alike: a membership of 1, 2, 3 and the founding.
+/// Three voters whose logs contain the same membership entry and bootstrap command.
 fn three() -> Scene {
     let mut scene = Scene::of(3);
     let first = entry(1, 1, Payload::Membership(membership(&[1, 2, 3], 1, 1)));
@@ -152,33 +152,33 @@ fn three() -> Scene {
 }
 
 #[test]
-fn a_sound_history_passes_every_check() {
+fn valid_history_passes_every_check() {
     let mut scene = three();
     scene.leads(1, 1).expect("three durable votes");
     scene.commits(1, 2, Some(1)).expect("on three disks");
-    scene.commits(2, 2, None).expect("told");
+    scene.commits(2, 2, None).expect("the leader has committed it");
     scene.says(2, 1, 1, Body::Appended { matched: Index(2) }).expect("durable");
     scene.checks.sweep(&scene.disks).expect("nothing is missing");
 }
 
 #[test]
-fn two_leaders_in_a_term_are_found() {
+fn detects_two_leaders_in_a_term() {
     let mut scene = three();
     scene.leads(1, 1).expect("elected");
     assert_eq!(broken(scene.leads(2, 1)), "two-leaders");
 }
 
 #[test]
-fn a_leader_without_a_quorum_of_durable_votes_is_found() {
+fn detects_leader_without_a_quorum_of_durable_votes() {
     let mut scene = three();
     scene.store(2, vec![hard(2, Some(2), 0)]);
     assert_eq!(broken(scene.leads(2, 2)), "leader-without-quorum");
-    scene.write(3, vec![hard(2, Some(2), 0)]).expect("sound");
-    assert_eq!(broken(scene.leads(2, 2)), "leader-without-quorum", "written is not durable");
+    scene.write(3, vec![hard(2, Some(2), 0)]).expect("valid");
+    assert_eq!(broken(scene.leads(2, 2)), "leader-without-quorum", "a pending vote is not durable");
 }
 
 #[test]
-fn a_leader_that_lacks_what_was_committed_is_found() {
+fn detects_leader_that_lacks_a_committed_entry() {
     let mut scene = three();
     scene.leads(1, 1).expect("elected");
     for node in 1..=2 {
@@ -192,12 +192,12 @@ fn a_leader_that_lacks_what_was_committed_is_found() {
 }
 
 #[test]
-fn a_commit_without_a_quorum_of_disks_is_found() {
+fn detects_commit_without_a_durable_quorum() {
     let mut scene = three();
     scene.leads(1, 1).expect("elected");
     scene.store(1, vec![append(vec![empty(3, 1)])]);
     assert_eq!(broken(scene.commits(1, 3, Some(1))), "commit-without-quorum");
-    scene.write(2, vec![append(vec![empty(3, 1)])]).expect("sound");
+    scene.write(2, vec![append(vec![empty(3, 1)])]).expect("valid");
     assert_eq!(broken(scene.commits(1, 3, Some(1))), "commit-without-quorum", "not durable");
 }
 
@@ -217,7 +217,7 @@ fn half_of_the_voters_commit_only_with_the_tie_breaker() {
 }
 
 #[test]
-fn a_learner_that_is_counted_is_found() {
+fn detects_learner_counted_in_a_quorum() {
     let mut scene = Scene::of(3);
     let mut first = membership(&[1, 2], 2, 1);
     first.learners.insert(NodeId(3));
@@ -229,7 +229,7 @@ fn a_learner_that_is_counted_is_found() {
 }
 
 #[test]
-fn an_entry_of_an_old_term_that_is_committed_by_counting_is_found() {
+fn detects_old_term_entry_committed_by_counting() {
     let mut scene = three();
     for node in 1..=3 {
         scene.store(node, vec![hard(2, Some(1), 0)]);
@@ -239,13 +239,13 @@ fn an_entry_of_an_old_term_that_is_committed_by_counting_is_found() {
 }
 
 #[test]
-fn a_follower_that_knows_of_more_than_was_committed_is_found() {
+fn detects_follower_commit_ahead_of_the_leader() {
     let mut scene = three();
-    assert_eq!(broken(scene.commits(2, 2, None)), "commit-invented");
+    assert_eq!(broken(scene.commits(2, 2, None)), "commit-ahead-of-leader");
 }
 
 #[test]
-fn a_follower_that_takes_another_entry_for_committed_is_found() {
+fn detects_follower_committing_a_divergent_entry() {
     let mut scene = three();
     scene.leads(1, 1).expect("elected");
     for node in 1..=2 {
@@ -257,7 +257,7 @@ fn a_follower_that_takes_another_entry_for_committed_is_found() {
 }
 
 #[test]
-fn what_is_durable_never_goes_back() {
+fn detects_regressions_of_durable_state() {
     let mut scene = three();
     scene.store(1, vec![hard(5, Some(2), 2)]);
     assert_eq!(broken(scene.write(1, vec![hard(4, None, 2)])), "term-regressed");
@@ -265,14 +265,17 @@ fn what_is_durable_never_goes_back() {
     assert_eq!(broken(scene.write(1, vec![hard(5, None, 2)])), "vote-changed");
     assert_eq!(broken(scene.write(1, vec![hard(5, Some(2), 1)])), "commit-regressed");
     let cut = StorageOp::Truncate { log: LOG, from: Index(2) };
-    assert_eq!(broken(scene.write(1, vec![cut])), "committed-entry-cut");
-    assert_eq!(broken(scene.write(1, vec![append(vec![empty(2, 5)])])), "committed-entry-cut");
+    assert_eq!(broken(scene.write(1, vec![cut])), "committed-entry-truncated");
+    assert_eq!(
+        broken(scene.write(1, vec![append(vec![empty(2, 5)])])),
+        "committed-entry-truncated"
+    );
     assert_eq!(broken(scene.write(1, vec![append(vec![empty(9, 5)])])), "log-gap");
     assert_eq!(broken(scene.write(1, vec![StorageOp::DropLog { log: LOG }])), "log-dropped");
 }
 
 #[test]
-fn a_vote_forgotten_over_a_restart_is_found() {
+fn detects_vote_forgotten_across_a_restart() {
     let mut scene = three();
     scene.store(2, vec![hard(3, Some(1), 0)]);
     scene.disks.get_mut(Scene::dir(2)).crash(0);
@@ -280,19 +283,19 @@ fn a_vote_forgotten_over_a_restart_is_found() {
 }
 
 #[test]
-fn two_logs_that_disagree_about_an_entry_are_found() {
+fn detects_log_matching_violations() {
     let mut scene = three();
     scene.store(1, vec![append(vec![empty(3, 1)])]);
     let other = data(3, 1, &ConfigCommand::DropDatabase { name: "x".to_owned() });
     assert_eq!(broken(scene.write(2, vec![append(vec![other])])), "log-matching");
-    // The same entry after another past is as bad.
+    // The same entry with a different predecessor is a violation too.
     scene.store(1, vec![append(vec![empty(4, 2)])]);
     scene.store(2, vec![append(vec![empty(3, 2)])]);
     assert_eq!(broken(scene.write(2, vec![append(vec![empty(4, 2)])])), "log-matching");
 }
 
 #[test]
-fn a_single_step_change_of_membership_is_found() {
+fn detects_unsafe_single_step_membership_change() {
     let mut scene = Scene::of(3);
     let pair = entry(1, 1, Payload::Membership(membership(&[1, 2], 1, 1)));
     let founded = data(2, 1, &founding());
@@ -306,7 +309,7 @@ fn a_single_step_change_of_membership_is_found() {
 }
 
 #[test]
-fn a_membership_of_an_older_configuration_is_found() {
+fn detects_membership_from_an_older_configuration() {
     let mut scene = three();
     scene.store(
         1,
@@ -317,7 +320,7 @@ fn a_membership_of_an_older_configuration_is_found() {
 }
 
 #[test]
-fn a_snapshot_of_what_was_not_committed_is_found() {
+fn detects_uncommitted_and_regressing_snapshots() {
     let mut scene = three();
     let verdict = scene.checks.snapshots(scene.disks.get(Scene::dir(1)), LOG, Index(2), Term(1));
     assert_eq!(broken(verdict), "snapshot-of-uncommitted");
@@ -335,9 +338,9 @@ fn a_snapshot_of_what_was_not_committed_is_found() {
 }
 
 #[test]
-fn messages_that_are_not_implied_by_the_disk_are_found() {
+fn detects_messages_sent_before_their_state_is_durable() {
     let mut scene = three();
-    scene.write(2, vec![hard(2, Some(3), 0), append(vec![empty(3, 2)])]).expect("sound");
+    scene.write(2, vec![hard(2, Some(3), 0), append(vec![empty(3, 2)])]).expect("valid");
     let vote = scene.says(2, 3, 2, Body::VoteReply { granted: true });
     assert_eq!(broken(vote), "vote-not-durable");
     let request = Body::Vote { last_index: Index(2), last_term: Term(1), transfer: false };
@@ -346,14 +349,16 @@ fn messages_that_are_not_implied_by_the_disk_are_found() {
     assert_eq!(broken(matched), "append-not-durable");
     let heartbeat = Body::Heartbeat { commit: Index::ZERO, round: 1 };
     assert_eq!(broken(scene.says(2, 3, 2, heartbeat)), "term-not-durable");
-    scene.says(2, 3, 2, Body::VoteReply { granted: false }).expect("a refusal promises nothing");
+    scene
+        .says(2, 3, 2, Body::VoteReply { granted: false })
+        .expect("a rejection needs no durable state");
     while scene.disks.get_mut(Scene::dir(2)).sync().is_some() {}
     scene.says(2, 3, 2, Body::VoteReply { granted: true }).expect("durable now");
     scene.says(2, 3, 2, Body::Appended { matched: Index(3) }).expect("durable now");
 }
 
 #[test]
-fn the_same_vote_given_to_two_is_found_even_after_an_old_disk_came_back() {
+fn detects_double_vote_after_a_directory_rollback() {
     let mut scene = three();
     let before = scene.directory(2).durable.clone();
     scene.store(2, vec![hard(2, Some(3), 0)]);
@@ -364,11 +369,11 @@ fn the_same_vote_given_to_two_is_found_even_after_an_old_disk_came_back() {
     directory.votes.clear();
     scene.store(2, vec![hard(2, Some(1), 0)]);
     let again = scene.says(2, 1, 2, Body::VoteReply { granted: true });
-    assert_eq!(broken(again), "vote-given-twice");
+    assert_eq!(broken(again), "voted-twice");
 }
 
 #[test]
-fn a_start_or_a_welcome_that_is_not_durable_is_found() {
+fn detects_welcome_sent_before_the_incarnation_is_durable() {
     let mut scene = three();
     let start = Start::new(1, 9);
     let welcome = Packet::Welcome { start };
@@ -396,16 +401,16 @@ fn info(cluster: ClusterId) -> Packet {
 }
 
 #[test]
-fn a_cluster_that_is_named_before_its_founding_is_durable_is_found() {
+fn detects_cluster_advertised_before_its_bootstrap_is_durable() {
     let mut scene = Scene::of(1);
     assert_eq!(broken(scene.sends(1, 2, &info(CLUSTER))), "cluster-not-durable", "no entry yet");
     let mut scene = three();
     assert_eq!(broken(scene.sends(1, 2, &info(ClusterId(5)))), "cluster-not-durable");
-    scene.sends(1, 2, &info(CLUSTER)).expect("founded");
+    scene.sends(1, 2, &info(CLUSTER)).expect("bootstrapped");
 }
 
 #[test]
-fn what_a_founding_left_must_not_become_the_log_of_another_cluster() {
+fn detects_reuse_of_an_interrupted_bootstrap_log() {
     let mut disks = Disks::default();
     let dir = disks.add(Directory::new(Recovered::fresh(NodeId(1))));
     let directory = disks.get_mut(dir);
@@ -428,7 +433,7 @@ fn what_a_founding_left_must_not_become_the_log_of_another_cluster() {
 }
 
 #[test]
-fn a_directory_that_changes_sides_or_forgets_its_starts_is_found() {
+fn detects_changed_cluster_and_forgotten_incarnations() {
     let mut scene = three();
     let mut identity = scene.directory(1).durable.identity.clone();
     identity.cluster = Some(ClusterId(5));
@@ -441,10 +446,10 @@ fn a_directory_that_changes_sides_or_forgets_its_starts_is_found() {
         StorageOp::Identity(Identity { starts, ..identity.clone() })
     };
     scene.store(1, vec![with(&[1, 2])]);
-    assert_eq!(broken(scene.write(1, vec![with(&[1])])), "starts-rewritten");
+    assert_eq!(broken(scene.write(1, vec![with(&[1])])), "incarnation-forgotten");
 }
 
-/// The document after the founding and `more` committed commands.
+/// Commits the bootstrap command and `more`, and returns the resulting configuration.
 fn committed(more: &[ConfigCommand]) -> (Scene, Arc<Configuration>) {
     let mut scene = three();
     scene.leads(1, 1).expect("elected");
@@ -457,11 +462,11 @@ fn committed(more: &[ConfigCommand]) -> (Scene, Arc<Configuration>) {
     }
     scene.commits(1, index, Some(1)).expect("on three disks");
     let document = scene.checks.known(CLUSTER).and_then(|l| l.document()).cloned();
-    (scene, Arc::new(document.expect("founded")))
+    (scene, Arc::new(document.expect("bootstrapped")))
 }
 
 #[test]
-fn a_document_that_was_never_committed_is_found_so_that_no_minority_removes_anyone() {
+fn detects_uncommitted_configuration() {
     let (mut scene, document) = committed(&[]);
     let mut run = RunView::default();
     scene.checks.shows(NodeId(1), &mut run, &document).expect("committed");
@@ -473,7 +478,7 @@ fn a_document_that_was_never_committed_is_found_so_that_no_minority_removes_anyo
 }
 
 #[test]
-fn two_documents_of_one_version_are_found() {
+fn detects_two_configurations_with_the_same_version() {
     let (mut scene, document) = committed(&[]);
     let mut other = (*document).clone();
     other.servers.clear();
@@ -482,18 +487,18 @@ fn two_documents_of_one_version_are_found() {
 }
 
 #[test]
-fn a_run_that_shows_an_older_version_again_is_found() {
+fn detects_configuration_version_regression() {
     let create = ConfigCommand::create_database("db", quorate_core::DatabaseId(1));
     let (mut scene, newer) = committed(&[create]);
     let older = scene.checks.known(CLUSTER).and_then(|l| l.version(ConfigVersion(1))).cloned();
     let mut run = RunView::default();
     scene.checks.shows(NodeId(1), &mut run, &newer).expect("committed");
-    let verdict = scene.checks.shows(NodeId(1), &mut run, &older.expect("the first"));
-    assert_eq!(broken(verdict), "configuration-went-back");
+    let verdict = scene.checks.shows(NodeId(1), &mut run, &older.expect("version 1 is committed"));
+    assert_eq!(broken(verdict), "configuration-regressed");
 }
 
 #[test]
-fn an_answer_without_its_effect_is_found() {
+fn detects_acknowledged_command_without_effect() {
     let create = ConfigCommand::create_database("db", quorate_core::DatabaseId(1));
     let (mut scene, _) = committed(std::slice::from_ref(&create));
     let acknowledges = |scene: &mut Scene, version, command: &Command| {
@@ -501,7 +506,7 @@ fn an_answer_without_its_effect_is_found() {
         scene.checks.acknowledges(NodeId(1), CLUSTER, ConfigVersion(version), command, since)
     };
     let command = Command::Change(create);
-    acknowledges(&mut scene, 2, &command).expect("it holds");
+    acknowledges(&mut scene, 2, &command).expect("the command took effect");
     assert_eq!(broken(acknowledges(&mut scene, 1, &command)), "acknowledged-without-effect");
     assert_eq!(broken(acknowledges(&mut scene, 3, &command)), "acknowledged-before-commit");
     let remove = Command::RemoveServer { server: "n1".to_owned() };
@@ -513,7 +518,7 @@ fn an_answer_without_its_effect_is_found() {
 }
 
 #[test]
-fn a_node_that_ends_with_a_cluster_that_has_not_dissolved_is_found() {
+fn detects_stop_for_an_uncommitted_dissolution() {
     let (scene, _) = committed(&[]);
     assert_eq!(
         broken(scene.checks.dissolves(scene.directory(1), CLUSTER)),
@@ -525,7 +530,7 @@ fn a_node_that_ends_with_a_cluster_that_has_not_dissolved_is_found() {
 }
 
 #[test]
-fn committed_entries_that_too_many_disks_lack_are_found_by_the_sweep() {
+fn sweep_detects_committed_entries_on_too_few_disks() {
     let (mut scene, _) =
         committed(&[ConfigCommand::Remove { node: NodeId(9), reason: RemoveReason::Unreachable }]);
     scene.checks.sweep(&scene.disks).expect("on three disks");
@@ -534,15 +539,15 @@ fn committed_entries_that_too_many_disks_lack_are_found_by_the_sweep() {
         directory.durable_log = crate::disk::Shadow::of(&Recovered::fresh(NodeId(node)), LOG);
     }
     assert_eq!(broken(scene.checks.sweep(&scene.disks)), "committed-can-be-lost");
-    // Whoever is gone for good votes for nobody: what it held is out of reach, not lost.
+    // Retired directories never vote, so the entries are unavailable but cannot be overwritten.
     for node in 1..=2 {
         scene.disks.get_mut(Scene::dir(node)).retire();
     }
-    scene.checks.sweep(&scene.disks).expect("the third alone cannot decide");
+    scene.checks.sweep(&scene.disks).expect("the third voter alone is not a quorum");
 }
 
 #[test]
-fn a_queue_beyond_its_bound_is_found() {
+fn detects_queue_over_its_bound() {
     assert_eq!(broken(super::bounded(NodeId(1), "things", 11, 10)), "queue-unbounded");
     super::bounded(NodeId(1), "things", 10, 10).expect("at its bound");
 }

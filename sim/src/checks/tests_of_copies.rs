@@ -1,4 +1,4 @@
-//! The checks of copies and clients, each with a history that is wrong.
+//! Tests that the copy and client checks reject invalid histories.
 
 use std::collections::BTreeSet;
 
@@ -21,14 +21,15 @@ const LOG: LogId = LogId(3);
 const CLUSTER: ClusterId = ClusterId(77);
 
 fn broken(verdict: Verdict) -> String {
-    verdict.expect_err("the history is wrong").invariant
+    verdict.expect_err("the history is invalid").invariant
 }
 
 fn at(index: u64) -> Position {
     Position { index: Index(index), term: Term(2) }
 }
 
-/// The entries of a table and of the keys given, from index 2 on, and the copy that ran them.
+/// Returns entries, from index 2 on, that create a table and insert `keys`, and the copy that
+/// executed them.
 fn history(keys: &[i64]) -> (Vec<Entry>, Memory) {
     let mut copy = Memory::default();
     let table = Statement::new(format!("CREATE TABLE {APPENDS} (k INTEGER PRIMARY KEY, v)"));
@@ -57,7 +58,7 @@ fn founding() -> Entry {
     Entry { index: Index(1), term: Term(1), payload: Payload::Membership(membership) }
 }
 
-/// Two directories, of which `holding` hold the log, whose entries are all committed.
+/// Two directories and a fully committed log, which the first `holding` of them store.
 fn scene(keys: &[i64], holding: usize) -> (Checks, Disks) {
     let (mut checks, mut disks) = (Checks::default(), Disks::default());
     let entries: Vec<Entry> = [vec![founding()], history(keys).0].concat();
@@ -94,10 +95,10 @@ fn done(index: u64) -> Reply {
 }
 
 #[test]
-fn a_copy_with_other_content_at_a_position_is_found() {
+fn detects_copy_with_wrong_content_or_position() {
     let (entries, mut copy) = history(&[5, 6]);
     let mut content = Content::default();
-    entries.iter().for_each(|entry| content.take(entry, &Stages::new()).expect("sound"));
+    entries.iter().for_each(|entry| content.take(entry, &Stages::new()).expect("valid"));
     let held = copy.content_hash().expect("a hash");
     content.agrees("it", &held).expect("equal");
     copy.spoil(APPENDS, 5);
@@ -109,18 +110,18 @@ fn a_copy_with_other_content_at_a_position_is_found() {
 }
 
 #[test]
-fn effects_that_do_not_follow_from_those_before_are_found() {
+fn detects_inapplicable_effects() {
     let (entries, _) = history(&[5, 6]);
     let mut content = Content::default();
     content.take(&entries[0], &Stages::new()).expect("the table");
     content.take(&entries[1], &Stages::new()).expect("a key");
     let mut again = entries[1].clone();
     again.index = Index(9);
-    assert_eq!(broken(content.take(&again, &Stages::new())), "committed-effects-unfit");
+    assert_eq!(broken(content.take(&again, &Stages::new())), "committed-effects-inapplicable");
 }
 
 #[test]
-fn a_write_that_fewer_disks_hold_than_the_write_quorum_asks_for_is_found() {
+fn detects_write_acknowledged_below_its_quorum() {
     let promise = |rule, asynchronous| Promise {
         log: LOG,
         at: at(3),
@@ -139,11 +140,11 @@ fn a_write_that_fewer_disks_hold_than_the_write_quorum_asks_for_is_found() {
     let (checks, disks) = scene(&[5], 2);
     let later = Promise { at: at(4), ..promise(QuorumRule::Count(1), true) };
     let judged = checks.promises(&disks, disks.get(DirId(0)), later);
-    assert_eq!(broken(judged), "answered-before-commit");
+    assert_eq!(broken(judged), "replied-before-commit");
 }
 
 #[test]
-fn a_write_that_is_answered_again_when_one_of_its_holders_has_gone_is_fine() {
+fn repeated_reply_counts_voters_that_held_the_entry_at_commit() {
     let (mut checks, disks) = scene(&[5], 1);
     let owner = disks.get(DirId(0));
     let at = at(3);
@@ -159,31 +160,31 @@ fn a_write_that_is_answered_again_when_one_of_its_holders_has_gone_is_fine() {
 }
 
 #[test]
-fn what_was_acknowledged_and_is_not_there_is_found_and_what_was_refused_and_is() {
+fn detects_lost_acknowledged_writes_and_applied_rejected_writes() {
     let (mut checks, _) = scene(&[5], 2);
-    checks.answered(&asked(Operation::Append(5), 0), &done(3)).expect("it is there");
+    checks.answered(&asked(Operation::Append(5), 0), &done(3)).expect("the key exists");
     let lost = checks.answered(&asked(Operation::Append(6), 0), &done(3));
     assert_eq!(broken(lost), "acknowledged-lost");
     let early = checks.answered(&asked(Operation::Append(5), 0), &done(4));
-    assert_eq!(broken(early), "answered-before-commit");
+    assert_eq!(broken(early), "replied-before-commit");
     let behind = checks.answered(&asked(Operation::Append(5), 9), &done(3));
-    assert_eq!(broken(behind), "answered-behind");
+    assert_eq!(broken(behind), "stale-reply");
     let refused = Reply::Failed(ShardError::Busy);
     let ghost = checks.answered(&asked(Operation::Append(5), 0), &refused);
-    assert_eq!(broken(ghost), "refused-and-done");
+    assert_eq!(broken(ghost), "rejected-but-applied");
 }
 
 #[test]
-fn a_log_that_was_held_once_and_is_begun_anew_is_found() {
+fn detects_reinitialized_log() {
     let (checks, disks) = scene(&[], 1);
     let empty = Shadow::empty(LOG, Some(CLUSTER));
     let anew = checks.not_begun_anew(disks.get(DirId(0)), &empty);
-    assert_eq!(broken(anew), "log-begun-anew");
-    checks.not_begun_anew(disks.get(DirId(1)), &empty).expect("it never held it");
+    assert_eq!(broken(anew), "log-reinitialized");
+    checks.not_begun_anew(disks.get(DirId(1)), &empty).expect("this node never stored the log");
 }
 
 #[test]
-fn a_survivor_goes_on_with_what_was_brought_only_if_its_log_has_come_to_that() {
+fn recovery_keeps_imported_content_only_if_the_survivor_received_it() {
     let (mut checks, _) = scene(&[5], 2);
     let Payload::Membership(membership) = founding().payload else { unreachable!() };
     let base = Snapshot { index: Index(1), term: Term(1), membership, data: bytes::Bytes::new() };
@@ -200,57 +201,57 @@ fn a_survivor_goes_on_with_what_was_brought_only_if_its_log_has_come_to_that() {
 }
 
 #[test]
-fn two_swaps_of_one_value_are_found() {
+fn detects_two_swaps_of_the_same_value() {
     let (mut checks, _) = scene(&[5], 2);
     let swap = |new| asked(Operation::Swap { key: 0, old: 7, new }, 0);
     checks.answered(&swap(8), &done(3)).expect("the first");
-    assert_eq!(broken(checks.answered(&swap(9), &done(3))), "done-otherwise");
+    assert_eq!(broken(checks.answered(&swap(9), &done(3))), "write-result-mismatch");
 }
 
-/// Seed 8052037: another cluster's entry may have the name of one that is committed only while the answer
-/// is on its way.
+/// Regression test for seed 8052037. A token from another cluster may have the same index and term
+/// as an entry that is committed while the reply is in flight.
 #[test]
-fn a_token_is_ones_own_only_if_its_entry_was_committed_when_it_was_shown() {
+fn token_may_be_rejected_if_its_entry_was_committed_after_the_request() {
     let (mut checks, _) = scene(&[5], 2);
     let read = Operation::Read(5, Consistency::AtLeast(at(3)));
     let refused = Reply::Failed(ShardError::TokenOfAnotherHistory { at: at(3) });
     assert_eq!(broken(checks.answered(&asked(read.clone(), 3), &refused)), "own-token-refused");
-    checks.answered(&asked(read, 2), &refused).expect("it came meanwhile");
+    checks.answered(&asked(read, 2), &refused).expect("the entry was committed after the request");
 }
 
 #[test]
-fn what_a_session_says_of_an_operation_is_what_counts_as_its_answer() {
+fn checks_session_replies_against_committed_entries() {
     let (mut checks, _) = scene(&[5], 2);
     let append = |key| asked(Operation::Append(key), 0);
     let before = |index| Reply::Failed(ShardError::AlreadyDone { at: at(index) });
-    checks.answered(&append(5), &before(3)).expect("it is there");
-    assert_eq!(broken(checks.answered(&append(5), &before(4))), "answered-before-commit");
+    checks.answered(&append(5), &before(3)).expect("the entry is committed");
+    assert_eq!(broken(checks.answered(&append(5), &before(4))), "replied-before-commit");
     let id = SessionId { at: at(3), number: 0 };
     let open = asked(Operation::Open, 0);
     let session = |id| Reply::Session { session: id };
     checks.answered(&open, &session(id)).expect("its entry is committed");
-    assert_eq!(broken(checks.answered(&open, &session(id))), "session-given-twice");
+    assert_eq!(broken(checks.answered(&open, &session(id))), "duplicate-session-id");
     let early = SessionId { at: at(4), number: 0 };
-    assert_eq!(broken(checks.answered(&open, &session(early))), "answered-before-commit");
+    assert_eq!(broken(checks.answered(&open, &session(early))), "replied-before-commit");
     let otherwise = checks.answered(&append(5), &session(id));
-    assert_eq!(broken(otherwise), "answered-otherwise");
-    checks.expired((CLUSTER, LOG), id).expect("no copy knows it");
+    assert_eq!(broken(otherwise), "wrong-reply-type");
+    checks.expired((CLUSTER, LOG), id).expect("the session does not exist");
 }
 
 const STAGE: StageId = StageId { term: Term(2), number: 7 };
 
-/// An entry by which [`STAGE`] becomes the content.
+/// An entry that restores [`STAGE`].
 fn replacing(index: u64) -> Entry {
     let data = [&[3], STAGE.term.0.to_le_bytes().as_slice(), &STAGE.number.to_le_bytes()].concat();
     Entry { index: Index(index), term: Term(2), payload: Payload::Data(data.into()) }
 }
 
-/// A log in which 5 was added as entry 3, and a file that holds 9 became the content as entry 4.
+/// A history in which entry 3 inserts key 5 and entry 4 restores a file that contains key 9.
 fn restored() -> Checks {
     let (mut checks, _) = scene(&[5], 2);
     let (_, file) = history(&[9]);
     checks.gives_file((CLUSTER, LOG), 70, &file);
-    checks.stages((CLUSTER, LOG), STAGE, &file).expect("somebody gave it");
+    checks.stages((CLUSTER, LOG), STAGE, &file).expect("the file was uploaded");
     let ledger = checks.ledger_of(CLUSTER, LOG);
     ledger.write(Term(2), &replacing(4)).expect("it is new");
     ledger.extend(Term(2), Term(2), 0).expect("it was staged");
@@ -258,45 +259,45 @@ fn restored() -> Checks {
 }
 
 #[test]
-fn an_entry_that_names_a_file_which_was_never_staged_is_found() {
+fn detects_restore_of_an_unstaged_file() {
     let judged = Content::default().take(&replacing(4), &Stages::new());
-    assert_eq!(broken(judged), "restored-unstaged");
+    assert_eq!(broken(judged), "restore-of-unstaged-file");
 }
 
 #[test]
-fn a_staged_file_that_nobody_gave_or_that_is_another_one_elsewhere_is_found() {
+fn detects_staged_file_that_was_not_uploaded_or_differs_between_nodes() {
     let (mut checks, _) = scene(&[5], 2);
     let [(_, nine), (_, eight)] = [9, 8].map(|key| history(&[key]));
-    assert_eq!(broken(checks.stages((CLUSTER, LOG), STAGE, &nine)), "staged-otherwise");
+    assert_eq!(broken(checks.stages((CLUSTER, LOG), STAGE, &nine)), "staged-file-mismatch");
     let mut checks = restored();
     checks.gives_file((CLUSTER, LOG), 71, &eight);
-    assert_eq!(broken(checks.stages((CLUSTER, LOG), STAGE, &eight)), "staged-otherwise");
+    assert_eq!(broken(checks.stages((CLUSTER, LOG), STAGE, &eight)), "staged-file-mismatch");
 }
 
 #[test]
-fn what_was_acknowledged_is_judged_up_to_the_restore_or_from_it_on() {
+fn acknowledged_keys_must_survive_only_until_the_next_restore() {
     let mut checks = restored();
     let append = |key| asked(Operation::Append(key), 0);
-    checks.answered(&append(5), &done(3)).expect("it was there until the file came");
+    checks.answered(&append(5), &done(3)).expect("the key existed until the restore");
     let lost = checks.answered(&append(6), &done(3));
     assert_eq!(broken(lost), "acknowledged-lost");
     let gone = checks.answered(&append(5), &done(4));
     assert_eq!(broken(gone), "acknowledged-lost");
-    checks.answered(&append(9), &done(4)).expect("the file holds it");
+    checks.answered(&append(9), &done(4)).expect("the restored file contains the key");
     let refused = Reply::Failed(ShardError::Busy);
     let ghost = checks.answered(&append(5), &refused);
-    assert_eq!(broken(ghost), "refused-and-done");
+    assert_eq!(broken(ghost), "rejected-but-applied");
 }
 
 #[test]
-fn a_restore_that_is_told_otherwise_than_it_was_is_found() {
+fn detects_wrong_restore_replies() {
     let mut checks = restored();
     let restore = |file| asked(Operation::Restore(file), 0);
-    checks.answered(&restore(70), &done(4)).expect("it became the content");
+    checks.answered(&restore(70), &done(4)).expect("the file was restored");
     let another = checks.answered(&restore(71), &done(4));
-    assert_eq!(broken(another), "restored-otherwise");
+    assert_eq!(broken(another), "restored-wrong-file");
     let elsewhere = checks.answered(&restore(70), &done(3));
-    assert_eq!(broken(elsewhere), "restored-otherwise");
+    assert_eq!(broken(elsewhere), "restored-wrong-file");
     let refused = checks.answered(&restore(70), &Reply::Failed(ShardError::Busy));
-    assert_eq!(broken(refused), "refused-and-done");
+    assert_eq!(broken(refused), "rejected-but-applied");
 }

@@ -1,4 +1,4 @@
-//! The checks of sessions, each with a history that is wrong.
+//! Tests that the session checks reject invalid histories.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ const OPENED: Position = Position { index: Index(4), term: Term(2) };
 const ID: SessionId = SessionId { at: OPENED, number: 0 };
 
 fn broken(verdict: Verdict) -> String {
-    verdict.expect_err("the history is wrong").invariant
+    verdict.expect_err("the history is invalid").invariant
 }
 
 fn at(index: u64) -> Position {
@@ -36,65 +36,65 @@ fn meant(operation: u64) -> Meant {
     Meant { operation, adds: Some(7) }
 }
 
-/// A session that lives for a second, in which requests 1 to 3 are known to be sent.
+/// A model with one session that lives for a second, in which requests 1 to 3 have been sent.
 fn opened() -> Sessions {
     let mut sessions = Sessions::default();
     let records = Records { time: 0, opened: vec![1_000], ran: Vec::new() };
-    sessions.take(OPENED, &records).expect("it opens one");
+    sessions.take(OPENED, &records).expect("opens a session");
     (1..=3).for_each(|sequence| sessions.sends((ID.key(), sequence), meant(100 + sequence), 0));
     sessions
 }
 
 #[test]
-fn a_request_that_runs_twice_is_found() {
+fn detects_request_executed_twice() {
     let mut sessions = opened();
     sessions.take(at(5), &ran(1, 0, &Ok(rows()))).expect("once");
     sessions.take(at(6), &ran(2, 1, &Ok(rows()))).expect("another");
     assert_eq!([1, 3].map(|n| sessions.ran_at((ID.key(), n))), [Some(at(5)), None]);
     let twice = sessions.take(at(7), &ran(1, 0, &Ok(rows())));
-    assert_eq!(broken(twice), "ran-twice");
+    assert_eq!(broken(twice), "request-executed-twice");
 }
 
 #[test]
-fn an_operation_that_runs_as_two_requests_is_found_and_one_that_nobody_sent() {
+fn detects_operation_applied_twice_and_unsent_request() {
     let mut sessions = opened();
     sessions.sends((ID.key(), 9), meant(101), 0);
     sessions.take(at(5), &ran(1, 0, &Ok(rows()))).expect("once");
-    assert_eq!(broken(sessions.take(at(6), &ran(9, 0, &Ok(rows())))), "done-twice");
-    assert_eq!(broken(sessions.take(at(7), &ran(8, 0, &Ok(rows())))), "ran-unasked");
+    assert_eq!(broken(sessions.take(at(6), &ran(9, 0, &Ok(rows())))), "operation-applied-twice");
+    assert_eq!(broken(sessions.take(at(7), &ran(8, 0, &Ok(rows())))), "unsent-request-executed");
 }
 
 #[test]
-fn what_runs_in_a_session_that_is_over_is_found() {
+fn detects_execution_in_an_expired_session() {
     let mut sessions = opened();
     assert!(sessions.knows(ID));
     let late = Records { time: 1_000, ..ran(1, 0, &Ok(rows())) };
-    assert_eq!(broken(sessions.clone().take(at(5), &late)), "ran-in-no-session");
-    sessions.take(at(5), &Records { time: 999, ..late }).expect("it is not over yet");
+    assert_eq!(broken(sessions.clone().take(at(5), &late)), "executed-without-session");
+    sessions.take(at(5), &Records { time: 999, ..late }).expect("the session has not expired yet");
     sessions.begin_anew(at(6), None);
     assert!(!sessions.knows(ID));
-    assert_eq!(broken(sessions.take(at(7), &ran(2, 0, &Ok(rows())))), "ran-in-no-session");
+    assert_eq!(broken(sessions.take(at(7), &ran(2, 0, &Ok(rows())))), "executed-without-session");
 }
 
 #[test]
-fn a_counter_to_which_more_or_less_was_added_than_was_asked_for_is_found() {
+fn detects_counter_mismatch() {
     let mut sessions = opened();
     let holds = |value| BTreeMap::from([(7, Value::Integer(value)), (8, Value::Integer(0))]);
-    sessions.take(at(5), &ran(1, 0, &Ok(rows()))).expect("one more");
-    sessions.counts(at(5), Some(&holds(1))).expect("as it was asked for");
+    sessions.take(at(5), &ran(1, 0, &Ok(rows()))).expect("one increment");
+    sessions.counts(at(5), Some(&holds(1))).expect("the counter matches");
     for wrong in [0, 2] {
-        assert_eq!(broken(sessions.counts(at(5), Some(&holds(wrong)))), "counted-otherwise");
+        assert_eq!(broken(sessions.counts(at(5), Some(&holds(wrong)))), "counter-mismatch");
     }
     let (message, kind) = ("no".to_owned(), SqlErrorKind::Statement);
     let failed = Err(SqlError { kind, code: 1, message, statement: 0 });
     sessions.take(at(6), &ran(2, 0, &failed)).expect("it failed");
     sessions.counts(at(6), Some(&holds(1))).expect("nothing was added");
     sessions.begin_anew(at(7), Some(&holds(5)));
-    sessions.counts(at(7), Some(&holds(5))).expect("a file holds what it holds");
+    sessions.counts(at(7), Some(&holds(5))).expect("a restore sets the counters");
 }
 
 #[test]
-fn a_copy_that_notes_something_else_than_the_entries_say_is_found() {
+fn detects_copy_with_wrong_session_records() {
     let mut sessions = opened();
     let outcome = Ok(rows());
     sessions.take(at(5), &ran(1, 0, &outcome)).expect("once");
@@ -111,9 +111,11 @@ fn a_copy_that_notes_something_else_than_the_entries_say_is_found() {
             .collect(),
     };
     let notes = |session: Session| BTreeMap::from([(ID.key(), session.encode())]);
-    sessions.agrees("it", at(4), &notes(session(&[], 0, 0))).expect("as it was opened");
-    sessions.agrees("it", at(5), &notes(session(&[1], 10, 0))).expect("with one answer");
-    sessions.agrees("it", at(6), &notes(session(&[2], 20, 1))).expect("the first is let go of");
+    sessions.agrees("it", at(4), &notes(session(&[], 0, 0))).expect("newly opened");
+    sessions.agrees("it", at(5), &notes(session(&[1], 10, 0))).expect("one stored reply");
+    sessions
+        .agrees("it", at(6), &notes(session(&[2], 20, 1)))
+        .expect("the first reply is discarded");
     for wrong in [session(&[1, 2], 20, 1), session(&[], 20, 1), session(&[2], 10, 1)] {
         assert_eq!(broken(sessions.agrees("it", at(6), &notes(wrong))), "sessions-differ");
     }
@@ -121,18 +123,20 @@ fn a_copy_that_notes_something_else_than_the_entries_say_is_found() {
 }
 
 #[test]
-fn an_answer_that_is_not_the_one_that_was_committed_is_found() {
+fn detects_reply_that_differs_from_the_committed_result() {
     let mut sessions = opened();
     sessions.take(at(5), &ran(1, 0, &Ok(rows()))).expect("once");
     let sent = (ID.key(), 1);
     let done = |index, rows| Reply::Done { at: at(index), rows };
-    sessions.answered(sent, &done(5, rows())).expect("as it was");
+    sessions.answered(sent, &done(5, rows())).expect("the committed result");
     for right in [
         ShardError::AlreadyDone { at: at(5) },
         ShardError::CommittedBelowQuorum { at: at(5) },
         ShardError::NotOwner { owner: None },
     ] {
-        sessions.answered(sent, &Reply::Failed(right)).expect("it says the same");
+        sessions
+            .answered(sent, &Reply::Failed(right))
+            .expect("consistent with the committed result");
     }
     let (message, kind) = ("no".to_owned(), SqlErrorKind::Statement);
     let failed = ShardError::Sql(SqlError { kind, code: 1, message, statement: 0 });
@@ -142,19 +146,19 @@ fn an_answer_that_is_not_the_one_that_was_committed_is_found() {
         Reply::Failed(ShardError::AlreadyDone { at: at(4) }),
         Reply::Failed(failed),
     ] {
-        assert_eq!(broken(sessions.answered(sent, &wrong)), "answered-otherwise-again");
+        assert_eq!(broken(sessions.answered(sent, &wrong)), "retry-reply-mismatch");
     }
     let never = sessions.answered((ID.key(), 2), &done(5, rows()));
-    assert_eq!(broken(never), "answered-otherwise-again");
+    assert_eq!(broken(never), "retry-reply-mismatch");
     let superseded = Reply::Failed(ShardError::Superseded);
-    assert_eq!(broken(sessions.answered(sent, &superseded)), "superseded-unanswered");
+    assert_eq!(broken(sessions.answered(sent, &superseded)), "superseded-before-acknowledged");
     sessions.sends((ID.key(), 3), meant(103), 1);
-    sessions.answered(sent, &superseded).expect("its client has the answer");
+    sessions.answered(sent, &superseded).expect("the client has acknowledged the reply");
 }
 
 #[test]
-fn a_session_that_two_are_given_is_found() {
+fn detects_duplicate_session_id() {
     let mut sessions = opened();
     sessions.opened(ID).expect("the first");
-    assert_eq!(broken(sessions.opened(ID)), "session-given-twice");
+    assert_eq!(broken(sessions.opened(ID)), "duplicate-session-id");
 }

@@ -1,9 +1,10 @@
-//! What clients did and what they were told: nothing acknowledged is lost, nothing refused is done,
-//! and whoever reads sees one state, not older than it may be.
+//! Invariants of client requests and replies: no acknowledged write is lost, no rejected write is
+//! applied, and every read sees a consistent state that is as fresh as its consistency level
+//! requires.
 //!
-//! That a history is linearizable is checked by a witness: each answer names the position in the
-//! shard's log at which it took effect. It must agree with the content there, and lie behind
-//! everything that was answered before it was asked.
+//! Linearizability is checked with a witness. Each reply contains the log position at which it took
+//! effect. The reply must match the content at that position, and the position must not precede any
+//! write acknowledged before the request was sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,115 +16,115 @@ use quorate_core::{ClusterId, Index, LogId};
 use super::{Checks, Ledger, Sent, total};
 use crate::outcome::{Verdict, Violation};
 
-/// The table to which keys are added that were never used before.
+/// The table into which clients insert unique keys.
 pub const APPENDS: &str = "a";
-/// The table of accounts, whose sum stays.
+/// The table of bank accounts, whose total balance is constant.
 pub const BANK: &str = "b";
 /// The table of registers.
 pub const REGISTERS: &str = "r";
-/// The table of counters, to which clients in sessions add one at a time.
+/// The table of counters, which clients increment in sessions.
 pub const COUNTERS: &str = "n";
 
-/// What a client asked for.
+/// An operation of a client workload.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Operation {
-    /// To make a table, with its first rows.
+    /// Creates a table with its initial rows.
     Make(&'static str),
-    /// To add a key.
+    /// Inserts a unique key.
     Append(i64),
-    /// To move money.
+    /// Transfers money between two accounts.
     Transfer,
-    /// To read all accounts.
+    /// Reads all accounts.
     ReadBank(Consistency),
-    /// To set a register to a value that is used once.
+    /// Sets a register to a unique value.
     Set(i64, i64),
-    /// To set a register if it holds a value.
+    /// Compare-and-swap on a register.
     Swap {
-        /// Which.
+        /// The register.
         key: i64,
-        /// It holds this.
+        /// The expected value.
         old: i64,
-        /// A value that is used once.
+        /// The new value, which is unique.
         new: i64,
     },
-    /// To read a register.
+    /// Reads a register.
     Read(i64, Consistency),
-    /// To add one to a counter.
+    /// Increments a counter.
     Count(i64),
-    /// To open a session.
+    /// Opens a session.
     Open,
-    /// To compare all copies at one position.
+    /// Compares the hashes of all copies at one position.
     Compare,
-    /// To make a file the content, which has this number.
+    /// Restores the shard from the uploaded file with this number.
     Restore(u64),
-    /// To begin an interactive transaction, or a step of one.
+    /// Begins an interactive transaction or runs statements in one.
     Step,
-    /// To finish one that added this key, when its time was over for long (`late`) or not.
+    /// Commits an interactive transaction.
     Finish {
-        /// Which, if any.
+        /// The key that the transaction inserted, if any.
         key: Option<i64>,
-        /// Nothing may be done.
+        /// Whether the transaction is far past its time limit, so that the commit must fail.
         late: bool,
     },
-    /// To abandon one that added this key.
+    /// Rolls back an interactive transaction, with the key that it inserted, if any.
     Abandon(Option<i64>),
 }
 
 impl Operation {
-    /// Whether it belongs to an interactive transaction.
+    /// Whether the operation is part of an interactive transaction.
     #[must_use]
     pub fn is_in_steps(&self) -> bool {
         matches!(self, Self::Step | Self::Finish { .. } | Self::Abandon(_))
     }
 }
 
-/// A request as it was made.
+/// A client request, with the context needed to check its reply.
 #[derive(Clone, Debug)]
 pub struct Asked {
-    /// Of which cluster.
+    /// The cluster.
     pub cluster: ClusterId,
-    /// Of which shard.
+    /// The shard's log.
     pub log: LogId,
-    /// What.
+    /// The requested operation.
     pub operation: Operation,
-    /// How far the shard was then.
+    /// The shard's progress when the request was sent.
     pub before: Before,
 }
 
-/// How far a shard is when something is asked of it.
+/// The progress of a shard at one moment.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Before {
-    /// Everything up to here has been answered.
+    /// The highest index of any acknowledged write.
     pub answered: Index,
-    /// And everything up to here is committed.
+    /// The commit index.
     pub committed: Index,
 }
 
-/// What is known of one shard's clients.
+/// The replies that clients of one shard have received.
 #[derive(Clone, Debug, Default)]
 struct Clients {
-    /// The last position that anybody was told of as done.
+    /// The highest index of any acknowledged write.
     floor: Index,
-    /// Keys that were acknowledged as added, and as which entry.
+    /// Keys whose insertion was acknowledged, with the index of the entry.
     added: BTreeMap<i64, Index>,
-    /// Keys that were not added, as somebody was told.
+    /// Keys whose insertion definitely failed.
     refused: BTreeSet<i64>,
-    /// Values that a swap has replaced, by register, and by the entry that began the content.
+    /// Values replaced by a swap, as (index of the last restore, register, value).
     swapped: BTreeSet<(Index, i64, i64)>,
-    /// Files that were given to nodes, to be the content: by the hash of what they hold.
+    /// The numbers of the files uploaded for a restore, by content hash.
     files: BTreeMap<[u8; 32], u64>,
-    /// Those of which somebody was told that they will not be.
+    /// Files whose restore definitely failed.
     given_up: BTreeSet<u64>,
 }
 
-/// What clients did and saw.
+/// The client history of all shards.
 #[derive(Debug, Default)]
 pub struct Workloads {
     shards: BTreeMap<(ClusterId, LogId), Clients>,
 }
 
 impl Workloads {
-    /// Everything up to here has been answered.
+    /// The highest index of any acknowledged write to a shard.
     #[must_use]
     pub fn floor(&self, cluster: ClusterId, log: LogId) -> Index {
         self.shards.get(&(cluster, log)).map_or(Index::ZERO, |clients| clients.floor)
@@ -131,41 +132,47 @@ impl Workloads {
 }
 
 fn wrong(invariant: &str, asked: &Asked, reply: &Reply) -> Violation {
-    Violation::new(invariant, format!("{asked:?} is answered with {reply:?}"))
+    Violation::new(invariant, format!("{asked:?} received the reply {reply:?}"))
 }
 
 impl Checks {
-    /// How far a shard is.
+    /// The current progress of a shard.
     #[must_use]
     pub fn before(&self, cluster: ClusterId, log: LogId) -> Before {
         let committed = self.shard(cluster, log).map_or(Index::ZERO, Ledger::commit);
         Before { answered: self.workloads.floor(cluster, log), committed }
     }
 
-    /// How far each shard is.
+    /// The current progress of every shard.
     #[must_use]
     pub fn before_all(&self) -> BTreeMap<(ClusterId, LogId), Before> {
         self.shards.keys().map(|of| (*of, self.before(of.0, of.1))).collect()
     }
 
-    /// A node has answered from `at`, at once, though it had answered from `shown` before.
+    /// Checks a read that a node served from index `at` without waiting, although it had already
+    /// replied from the later index `shown`.
     ///
     /// # Errors
-    /// `shown-taken-back`, if there is content between the two.
+    /// `read-watermark-regressed` if an entry between the two has content.
     pub fn answered_behind(&self, key: (ClusterId, LogId), at: Index, shown: Index) -> Verdict {
         let Some(ledger) = self.shards.get(&key) else { return Ok(()) };
         if ledger.content.position_at(shown) <= at {
             return Ok(());
         }
-        let detail = format!("{key:?}: from {at} at once, and from {shown} before");
-        Err(Violation::new("shown-taken-back", detail))
+        let detail = format!(
+            "{key:?}: a read was served from index {at} without waiting, after the same node had \
+             replied from index {shown}"
+        );
+        Err(Violation::new("read-watermark-regressed", detail))
     }
 
-    /// A client has its answer. In a session that is what ends the operation, however often it was sent.
+    /// Checks the reply that a client received. In a session this is the final reply of the
+    /// operation, however often it was retried.
     ///
     /// # Errors
-    /// `answered-before-commit`, `answered-behind` an earlier answer, `acknowledged-lost`,
-    /// `done-twice`, `refused-and-done`, `read-of-another-state`, `money-made`, `own-token-refused`.
+    /// Among others: `replied-before-commit`, `stale-reply`, `acknowledged-lost`,
+    /// `operation-applied-twice`, `rejected-but-applied`, `read-value-mismatch`, `balance-not-conserved` and
+    /// `own-token-refused`.
     pub fn answered(&mut self, asked: &Asked, reply: &Reply) -> Verdict {
         let key = (asked.cluster, asked.log);
         let clients = self.workloads.shards.entry(key).or_default();
@@ -175,7 +182,7 @@ impl Checks {
                 | Reply::Compared { .. }
                 | Reply::Session { .. }
                 | Reply::Began { .. }
-                | Reply::Stepped { .. } => Err(wrong("answered-before-commit", asked, reply)),
+                | Reply::Stepped { .. } => Err(wrong("replied-before-commit", asked, reply)),
                 Reply::Failed(_) => Ok(()),
             };
         };
@@ -187,7 +194,8 @@ impl Checks {
                 Operation::Read(..) | Operation::ReadBank(_),
                 Reply::Failed(ShardError::TokenOfAnotherHistory { at }),
             ) if at.index <= asked.before.committed
-                // Of an entry that came meanwhile it can be said: another cluster's may have its name.
+                // Rejecting is valid if the entry was committed only after the request was sent: a
+                // token from another cluster can have the same index and term.
                 && ledger.committed_term(at.index) == Some(at.term) =>
             {
                 Err(wrong("own-token-refused", asked, reply))
@@ -203,7 +211,7 @@ impl Checks {
                     copies.iter().filter_map(|copy| Some(copy.hashed.as_ref().ok()?.at));
                 let first = places.next();
                 if places.any(|at| Some(at) != first) {
-                    return Err(wrong("compared-apart", asked, reply));
+                    return Err(wrong("compared-at-different-positions", asked, reply));
                 }
                 Ok(())
             }
@@ -218,7 +226,7 @@ impl Checks {
                 refused(clients, ledger, *key, asked, reply)
             }
             (Operation::Finish { late: true, .. }, Reply::Done { .. }) => {
-                Err(wrong("finished-after-its-time", asked, reply))
+                Err(wrong("committed-after-timeout", asked, reply))
             }
             (Operation::Compare | Operation::Open | Operation::Step, Reply::Done { .. })
             | (
@@ -227,7 +235,7 @@ impl Checks {
                 | Reply::Session { .. }
                 | Reply::Began { .. }
                 | Reply::Stepped { .. },
-            ) => Err(wrong("answered-otherwise", asked, reply)),
+            ) => Err(wrong("wrong-reply-type", asked, reply)),
             (_, Reply::Done { at, rows }) => {
                 done(clients, ledger, asked, *at, reply)?;
                 has_effect(clients, ledger.content.began(at.index), asked, rows, reply)
@@ -235,7 +243,7 @@ impl Checks {
             (_, Reply::Failed(ShardError::CommittedBelowQuorum { at })) => {
                 done(clients, ledger, asked, *at, reply)
             }
-            // Of a request that failed nothing is said but that.
+            // This error only says that the request was executed, not whether it succeeded.
             (_, Reply::Failed(ShardError::AlreadyDone { at })) => {
                 is_committed(ledger, asked, *at, reply)
             }
@@ -244,11 +252,11 @@ impl Checks {
                 if let ShardError::Sql(sql) = error
                     && sql.kind == SqlErrorKind::Constraint
                 {
-                    return Err(wrong("done-twice", asked, reply));
+                    return Err(wrong("operation-applied-twice", asked, reply));
                 }
                 clients.refused.insert(*key);
                 if ledger.content.had(*key) {
-                    return Err(wrong("refused-and-done", asked, reply));
+                    return Err(wrong("rejected-but-applied", asked, reply));
                 }
                 Ok(())
             }
@@ -258,7 +266,7 @@ impl Checks {
             (Operation::Restore(file), Reply::Failed(_)) => {
                 clients.given_up.insert(*file);
                 if ledger.has_restored(|hash| clients.files.get(&hash) == Some(file)) {
-                    return Err(wrong("refused-and-done", asked, reply));
+                    return Err(wrong("rejected-but-applied", asked, reply));
                 }
                 Ok(())
             }
@@ -266,50 +274,59 @@ impl Checks {
         }
     }
 
-    /// Nobody has asked for the end of an interactive transaction that added a key, and nobody will.
+    /// Records the key of an interactive transaction that the client will never commit.
     pub fn never_done(&mut self, of: (ClusterId, LogId), key: i64) {
         self.workloads.shards.entry(of).or_default().refused.insert(key);
     }
 
-    /// A request in a session has an answer that is final. What was asked by it may have ended before.
+    /// Checks a final reply to a request in a session. It may answer a retry of an operation that
+    /// has already completed.
     ///
     /// # Errors
-    /// `answered-otherwise-again`, `superseded-unanswered`.
+    /// `retry-reply-mismatch`, `superseded-before-acknowledged` or `replied-before-commit`.
     pub fn answered_once(&self, of: (ClusterId, LogId), sent: Sent, reply: &Reply) -> Verdict {
         match self.shards.get(&of) {
             Some(ledger) => ledger.content.sessions.answered(sent, reply),
-            None => Err(Violation::new("answered-before-commit", format!("{sent:?}: {reply:?}"))),
+            None => Err(Violation::new(
+                "replied-before-commit",
+                format!("request {sent:?} received {reply:?} from a shard with no history"),
+            )),
         }
     }
 
-    /// Of a request that was sent once somebody is told that it has not run.
+    /// Checks a request that was sent only once and was reported as not executed.
     ///
     /// # Errors
-    /// `refused-and-done`.
+    /// `rejected-but-applied` if it was executed.
     pub fn nothing_ran(&self, of: (ClusterId, LogId), sent: Sent) -> Verdict {
         match self.shards.get(&of).and_then(|ledger| ledger.content.sessions.ran_at(sent)) {
             None => Ok(()),
             Some(at) => {
-                let detail = format!("{sent:?} of {of:?} has run as entry {}", at.index);
-                Err(Violation::new("refused-and-done", detail))
+                let detail = format!(
+                    "request {sent:?} to {of:?} was reported as not executed, but was executed at \
+                     index {}",
+                    at.index
+                );
+                Err(Violation::new("rejected-but-applied", detail))
             }
         }
     }
 
-    /// Somebody is told that a session is not known, in a world in which none ends by itself.
+    /// Checks a session that is reported as expired in a run where sessions never time out.
     ///
     /// # Errors
-    /// `session-lost` if it is.
+    /// `session-lost` if the session still exists.
     pub fn expired(&self, of: (ClusterId, LogId), session: SessionId) -> Verdict {
         let ledger = self.shards.get(&of);
         if !ledger.is_some_and(|ledger| ledger.content.sessions.knows(session)) {
             return Ok(());
         }
-        let detail = format!("{session:?} of {of:?} is called expired, and every copy has it");
+        let detail = format!("{session:?} of {of:?} is reported as expired but still exists");
         Err(Violation::new("session-lost", detail))
     }
 
-    /// What was told of one shard holds of the one that it was brought as, as far as it was not replaced.
+    /// Copies the client history of a shard since its last restore to the shard that it was
+    /// imported as.
     pub(super) fn carry_answers(&mut self, from: (ClusterId, LogId), to: (ClusterId, LogId)) {
         let Some(clients) = self.workloads.shards.get(&from).cloned() else { return };
         let began =
@@ -317,7 +334,7 @@ impl Checks {
         let base = self.shards.get(&to).map_or(Index::ZERO, Ledger::base);
         let added = clients.added.into_iter().filter(|(_, at)| *at >= began);
         let swapped = clients.swapped.into_iter().filter(|(of, ..)| *of == began);
-        // It may have been asked, and given files, before it had begun.
+        // The target may already have received requests and uploads before the import.
         let there = self.workloads.shards.entry(to).or_default();
         there.floor = Index::ZERO;
         there.added.extend(added.map(|(key, _)| (key, base)));
@@ -325,16 +342,17 @@ impl Checks {
         there.swapped.extend(swapped.map(|(_, key, old)| (Index::ZERO, key, old)));
     }
 
-    /// A file is given to a node, to be the content of a shard.
+    /// Records a file uploaded to a node for a restore.
     pub fn gives_file(&mut self, of: (ClusterId, LogId), number: u64, holds: &Memory) {
         let clients = self.workloads.shards.entry(of).or_default();
         clients.files.insert(holds.hash().hash, number);
     }
 
-    /// A file lies staged beside a copy.
+    /// Checks a file that a node has staged for a restore.
     ///
     /// # Errors
-    /// `staged-otherwise` if nobody gave a file that holds this, or the stage is another file elsewhere.
+    /// `staged-file-mismatch` if no such file was uploaded, or another node staged different content
+    /// under the same id.
     pub fn stages(&mut self, of: (ClusterId, LogId), stage: StageId, held: &Memory) -> Verdict {
         let hash = held.hash().hash;
         let given = self.workloads.shards.get(&of).is_some_and(|c| c.files.contains_key(&hash));
@@ -343,14 +361,16 @@ impl Checks {
         if given && known.hash().hash == hash {
             return Ok(());
         }
-        let detail = format!("the file {stage} of {of:?}, given by somebody: {given}");
-        Err(Violation::new("staged-otherwise", detail))
+        let detail = format!(
+            "staged file {stage} of {of:?} has unexpected content (matches an upload: {given})"
+        );
+        Err(Violation::new("staged-file-mismatch", detail))
     }
 
-    /// An entry that makes a file the content is committed.
+    /// Checks a shard after a restore entry was committed.
     ///
     /// # Errors
-    /// `refused-and-done`.
+    /// `rejected-but-applied` if that restore was reported as failed.
     pub(super) fn restored(&self, of: (ClusterId, LogId)) -> Verdict {
         let (Some(clients), Some(ledger)) = (self.workloads.shards.get(&of), self.shards.get(&of))
         else {
@@ -360,35 +380,40 @@ impl Checks {
             clients.files.get(&hash).is_some_and(|file| clients.given_up.contains(file))
         };
         if ledger.has_restored(given_up) {
-            let detail = format!("{of:?} holds a file of which somebody was told that it will not");
-            return Err(Violation::new("refused-and-done", detail));
+            let detail =
+                format!("{of:?} was restored from a file whose restore was reported as failed");
+            return Err(Violation::new("rejected-but-applied", detail));
         }
         Ok(())
     }
 
-    /// Looks at everything that was ever acknowledged or refused.
+    /// Checks every acknowledged and every rejected insertion against the shards' content.
     ///
     /// # Errors
-    /// `acknowledged-lost`, `refused-and-done`.
+    /// `acknowledged-lost` or `rejected-but-applied`.
     pub fn all_answers_hold(&self) -> Verdict {
         for (key, clients) in &self.workloads.shards {
             let Some(ledger) = self.shards.get(key) else { continue };
             let lost = clients.added.iter().find(|(key, at)| !ledger.content.kept(**key, **at));
             if let Some((lost, _)) = lost {
-                let detail = format!("{key:?} was told that {lost} was added, and it is not there");
+                let detail = format!(
+                    "{key:?}: the insertion of key {lost} was acknowledged, but the key is missing"
+                );
                 return Err(Violation::new("acknowledged-lost", detail));
             }
             if let Some(there) = clients.refused.iter().find(|key| ledger.content.had(**key)) {
-                let detail =
-                    format!("{key:?} was told that {there} was not added, and it is there");
-                return Err(Violation::new("refused-and-done", detail));
+                let detail = format!(
+                    "{key:?}: the insertion of key {there} was reported as failed, but the \
+                         key exists"
+                );
+                return Err(Violation::new("rejected-but-applied", detail));
             }
         }
         Ok(())
     }
 }
 
-/// A write is done, as the entry at `at`.
+/// Checks and records a write that was acknowledged at position `at`.
 fn done(
     clients: &mut Clients,
     ledger: &Ledger,
@@ -398,7 +423,7 @@ fn done(
 ) -> Verdict {
     is_committed(ledger, asked, at, reply)?;
     if at.index < asked.before.answered {
-        return Err(wrong("answered-behind", asked, reply));
+        return Err(wrong("stale-reply", asked, reply));
     }
     clients.floor = clients.floor.max(at.index);
     match asked.operation {
@@ -412,7 +437,7 @@ fn done(
             let stage = ledger.restored_at(at).and_then(|stage| ledger.stages.get(&stage));
             let holds = stage.and_then(|held| clients.files.get(&held.hash().hash));
             if holds != Some(&file) {
-                return Err(wrong("restored-otherwise", asked, reply));
+                return Err(wrong("restored-wrong-file", asked, reply));
             }
         }
         _ => {}
@@ -420,7 +445,7 @@ fn done(
     Ok(())
 }
 
-/// What added a key is not done, and never will be.
+/// Records that the insertion of `key` definitely failed, and checks that the key is absent.
 fn refused(
     clients: &mut Clients,
     ledger: &Ledger,
@@ -430,7 +455,7 @@ fn refused(
 ) -> Verdict {
     clients.refused.extend(key);
     match key.is_some_and(|key| ledger.content.had(key)) {
-        true => Err(wrong("refused-and-done", asked, reply)),
+        true => Err(wrong("rejected-but-applied", asked, reply)),
         false => Ok(()),
     }
 }
@@ -440,7 +465,7 @@ fn is_committed(ledger: &Ledger, asked: &Asked, at: Position, reply: &Reply) -> 
     if nothing || ledger.base() >= at.index || ledger.committed_term(at.index) == Some(at.term) {
         return Ok(());
     }
-    Err(wrong("answered-before-commit", asked, reply))
+    Err(wrong("replied-before-commit", asked, reply))
 }
 
 fn has_effect(
@@ -454,7 +479,8 @@ fn has_effect(
     let due = match &asked.operation {
         Operation::Append(_) | Operation::Set(..) | Operation::Count(_) => affected == 1,
         Operation::Transfer => affected == 2,
-        // Values are used once: none can be replaced by two swaps, unless a file has brought it back.
+        // Values are unique, so two swaps cannot replace the same one unless a restore brought it
+        // back.
         Operation::Swap { key, old, .. } => {
             affected == 0 || clients.swapped.insert((began, *key, *old))
         }
@@ -468,10 +494,10 @@ fn has_effect(
         | Operation::Abandon(_)
         | Operation::Restore(_) => true,
     };
-    if due { Ok(()) } else { Err(wrong("done-otherwise", asked, reply)) }
+    if due { Ok(()) } else { Err(wrong("write-result-mismatch", asked, reply)) }
 }
 
-/// Somebody has read at a position.
+/// Checks the freshness and the result of a read.
 fn saw(
     ledger: &Ledger,
     asked: &Asked,
@@ -491,30 +517,30 @@ fn saw(
         }
         Consistency::Linearizable => asked.before.answered,
     };
-    // A copy stands at the last entry with content: behind it there may be others.
+    // A copy's position is its last entry with content, so ignore trailing entries without any.
     if at.index < least && ledger.content.position_at(least) > at.index {
-        return Err(wrong("answered-behind", asked, reply));
+        return Err(wrong("stale-reply", asked, reply));
     }
     let first = rows.first().map(|rows| rows.rows.as_slice()).unwrap_or_default();
     match &asked.operation {
         Operation::Read(key, _) => {
             let value = first.first().and_then(|row| row.first());
             if value != ledger.content.register_at(*key, at.index) {
-                return Err(wrong("read-of-another-state", asked, reply));
+                return Err(wrong("read-value-mismatch", asked, reply));
             }
         }
         _ => {
             let values = first.iter().filter_map(|row| row.get(1));
             let sum = total(values);
             if !first.is_empty() && ledger.content.sum_at(at.index) != Some(sum) {
-                return Err(wrong("money-made", asked, reply));
+                return Err(wrong("balance-not-conserved", asked, reply));
             }
         }
     }
     Ok(())
 }
 
-/// The value that a register is set to.
+/// Returns the value if it is an integer.
 #[must_use]
 pub fn number(value: Option<&Value>) -> Option<i64> {
     match value {

@@ -1,4 +1,5 @@
-//! What a node writes: nothing durable goes back, and no two logs disagree about an entry.
+//! Invariants of storage operations: durable state never regresses, and logs never disagree about
+//! an entry.
 
 use quorate_core::raft::{Entry, Payload};
 use quorate_core::{ClusterId, HardState, Index, LogId, StorageOp, Term};
@@ -9,14 +10,15 @@ use crate::disk::{Directory, Shadow};
 use crate::outcome::{Verdict, Violation};
 
 impl Checks {
-    /// A node hands out an operation; `directory` is as before it, `commit` the node's commit index,
-    /// `cluster` the one it belongs to with all operations of the batch.
+    /// Checks a storage operation that a node submits. `directory` is the state before the
+    /// operation, `commit` is the node's commit index, and `cluster` is its cluster after the whole
+    /// batch.
     ///
     /// # Errors
-    /// `term-regressed`, `vote-changed`, `commit-regressed`, `committed-entry-cut`,
-    /// `cluster-changed`, `starts-rewritten`, `log-gap`, `log-without-cluster`, `log-matching`,
-    /// `quorums-disjoint`, `membership-version-regressed`, `snapshot-regressed`,
-    /// `log-dropped`, `leftover-log-adopted`, `identity-changed`.
+    /// `term-regressed`, `vote-changed`, `commit-regressed`, `committed-entry-truncated`,
+    /// `cluster-changed`, `incarnation-forgotten`, `log-gap`, `log-without-cluster`, `log-matching`,
+    /// `quorums-disjoint`, `membership-version-regressed`, `snapshot-regressed`, `log-dropped`,
+    /// `leftover-log-adopted` or `identity-changed`.
     pub fn writes(
         &mut self,
         directory: &Directory,
@@ -29,19 +31,20 @@ impl Checks {
             StorageOp::Identity(identity) => {
                 if identity.node != directory.node {
                     let detail =
-                        format!("{:?} writes that it is {:?}", directory.node, identity.node);
+                        format!("{:?} changes its node id to {:?}", directory.node, identity.node);
                     return Err(Violation::new("identity-changed", detail));
                 }
                 if log.cluster.is_some() && identity.cluster != log.cluster {
                     let detail = format!(
-                        "{:?} leaves {:?} for {:?} without a new id",
+                        "{:?} moves from cluster {:?} to {:?} without a new node id",
                         directory.node, log.cluster, identity.cluster
                     );
                     return Err(Violation::new("cluster-changed", detail));
                 }
                 if log.cluster.is_none() && identity.cluster.is_some() && log.has_leftover() {
                     let detail = format!(
-                        "{:?} takes what a founding left ({:?}, log to {}) for its log of {:?}",
+                        "{:?} reuses the log of an interrupted bootstrap ({:?}, last index {}) \
+                         for cluster {:?}",
                         directory.node,
                         log.hard,
                         log.last_index(),
@@ -52,14 +55,15 @@ impl Checks {
                 let kept = &directory.durable.identity.starts;
                 let forgotten = kept.iter().find(|start| !identity.knows_start(**start));
                 if let Some(start) = forgotten {
-                    let detail = format!("{:?} forgets its start {start:?}", directory.node);
-                    return Err(Violation::new("starts-rewritten", detail));
+                    let detail = format!("{:?} forgets its incarnation {start:?}", directory.node);
+                    return Err(Violation::new("incarnation-forgotten", detail));
                 }
                 Ok(())
             }
             StorageOp::HardState { log: which, state } => {
                 let Some(held) = directory.written(*which) else { return Ok(()) };
-                // Without a cluster there was no log: what is there is left of a founding.
+                // Without a cluster, any stored state is left over from an interrupted bootstrap
+                // and may be overwritten.
                 log.cluster.map_or(Ok(()), |_| hard_state(directory, held, state))
             }
             StorageOp::Append { log: which, entries } => {
@@ -78,9 +82,12 @@ impl Checks {
                 let Some(held) = directory.written(*which) else { return Ok(()) };
                 snapshot_goes_on(directory, held, snapshot.index)
             }
-            // That of a shard: judged by the document, see `drops`.
+            // Dropping a shard's log is checked against the configuration in `drops`.
             StorageOp::DropLog { log: LogId::CONFIGURATION } if log.cluster.is_some() => {
-                let detail = format!("{:?} drops its log of {:?}", directory.node, log.cluster);
+                let detail = format!(
+                    "{:?} deletes its configuration log of {:?}",
+                    directory.node, log.cluster
+                );
                 Err(Violation::new("log-dropped", detail))
             }
             _ => Ok(()),
@@ -96,7 +103,7 @@ impl Checks {
         entries: &[Entry],
     ) -> Verdict {
         let Some(cluster) = cluster else {
-            let detail = format!("{:?} writes entries without a cluster", directory.node);
+            let detail = format!("{:?} appends entries but belongs to no cluster", directory.node);
             return Err(Violation::new("log-without-cluster", detail));
         };
         let founds = log.cluster.is_none();
@@ -104,7 +111,7 @@ impl Checks {
         let Some(first) = entries.first() else { return Ok(()) };
         let Some(mut previous) = log.term_at(first.index.previous()) else {
             let detail = format!(
-                "{:?} appends at {}, its log ends at {}",
+                "{:?} appends at index {}, but its log ends at {}",
                 directory.node,
                 first.index,
                 log.last_index()
@@ -118,7 +125,8 @@ impl Checks {
             ledger.write(previous, entry)?;
             previous = entry.term;
             if let Payload::Membership(next) = &entry.payload {
-                // A survivor that was recovered goes on alone, whatever the membership was.
+                // An unsafe recovery makes the survivor the only voter, regardless of the previous
+                // membership.
                 if let Some(before) = membership.as_ref().filter(|_| entry.index > ledger.base()) {
                     adjacent(directory, entry.index, before, next)?;
                 }
@@ -128,11 +136,11 @@ impl Checks {
         Ok(())
     }
 
-    /// A snapshot that was written holds only what was committed. To be asked once all that
-    /// happened at the same moment is known: a leader may commit and compact at once.
+    /// Checks that a snapshot covers only committed entries. Call it after all outputs of an input
+    /// are processed, because a leader may commit and compact in one step.
     ///
     /// # Errors
-    /// `snapshot-of-uncommitted`.
+    /// `snapshot-of-uncommitted` otherwise.
     pub fn snapshots(
         &mut self,
         directory: &Directory,
@@ -142,14 +150,15 @@ impl Checks {
     ) -> Verdict {
         let Some(cluster) = directory.written_log.cluster else { return Ok(()) };
         let ledger = self.ledger_of(cluster, log);
-        // Of what a recovery began with nobody knows more than its end.
+        // Entries before the base of a recovered log are unknown.
         let before = log != LogId::CONFIGURATION && index < ledger.base();
         let committed = ledger.committed_term(index);
         if before || committed == Some(term) {
             return Ok(());
         }
         let detail = format!(
-            "{:?} writes a snapshot of {log:?} at {index} of term {term}, committed there: {committed:?}",
+            "{:?} writes a snapshot of {log:?} at index {index} of term {term}, but the committed \
+             term at that index is {committed:?}",
             directory.node
         );
         Err(Violation::new("snapshot-of-uncommitted", detail))
@@ -161,27 +170,31 @@ fn snapshot_goes_on(directory: &Directory, log: &Shadow, index: Index) -> Verdic
     if index >= base {
         return Ok(());
     }
-    let detail = format!("{:?} goes back from its snapshot at {base} to {index}", directory.node);
+    let detail = format!(
+        "{:?} replaces its snapshot at index {base} with an older one at {index}",
+        directory.node
+    );
     Err(Violation::new("snapshot-regressed", detail))
 }
 
 fn hard_state(directory: &Directory, log: &Shadow, after: &HardState) -> Verdict {
     let (node, before) = (directory.node, &log.hard);
     if after.term < before.term {
-        let detail = format!("{node:?} writes term {} after {}", after.term, before.term);
+        let detail = format!("{node:?} writes term {} after term {}", after.term, before.term);
         return Err(Violation::new("term-regressed", detail));
     }
     let vote = directory.votes.get(&(log.log, after.term)).copied();
     let vote = vote.or(before.vote.filter(|_| after.term == before.term));
     if vote.is_some() && after.vote != vote {
         let detail = format!(
-            "{node:?} voted for {vote:?} in term {} and writes {:?} in its place",
+            "{node:?} voted for {vote:?} in term {} and overwrites the vote with {:?}",
             after.term, after.vote
         );
         return Err(Violation::new("vote-changed", detail));
     }
     if after.commit < before.commit {
-        let detail = format!("{node:?} writes commit {} after {}", after.commit, before.commit);
+        let detail =
+            format!("{node:?} writes commit index {} after {}", after.commit, before.commit);
         return Err(Violation::new("commit-regressed", detail));
     }
     Ok(())
@@ -192,11 +205,13 @@ fn not_cut(directory: &Directory, log: &Shadow, from: Index, commit: Index) -> V
         return Ok(());
     }
     let (node, log) = (directory.node, log.log);
-    let detail = format!("{node:?} cuts its {log:?} at {from}, committed is {commit}");
-    Err(Violation::new("committed-entry-cut", detail))
+    let detail =
+        format!("{node:?} truncates {log:?} from index {from}, but the commit index is {commit}");
+    Err(Violation::new("committed-entry-truncated", detail))
 }
 
-/// The entries are consecutive, their terms do not fall, and what is committed stays.
+/// Checks that appended entries are consecutive, have non-decreasing terms, and overwrite no
+/// committed entry.
 fn entries_follow(
     directory: &Directory,
     log: &Shadow,
@@ -208,7 +223,8 @@ fn entries_follow(
     for entry in entries {
         if entry.index != expected || entry.term < term {
             let detail = format!(
-                "{:?} appends entry {} of term {} where {expected} of term {term} or later is due",
+                "{:?} appends entry {} of term {}, expected entry {expected} of term {term} or \
+                 later",
                 directory.node, entry.index, entry.term
             );
             return Err(Violation::new("log-gap", detail));
@@ -226,7 +242,7 @@ fn entries_follow(
     Ok(())
 }
 
-/// Any two decisions, one under the membership before and one under that after, share a voter.
+/// Checks that every quorum of a membership intersects every quorum of its successor.
 fn adjacent(
     directory: &Directory,
     index: Index,
@@ -236,7 +252,7 @@ fn adjacent(
     let node = directory.node;
     if after.version < before.version {
         let detail = format!(
-            "{node:?} writes a membership of version {} at {index} after one of version {}",
+            "{node:?} writes a membership of version {} at index {index} after one of version {}",
             after.version, before.version
         );
         return Err(Violation::new("membership-version-regressed", detail));
@@ -244,8 +260,8 @@ fn adjacent(
     let same = before.incoming == after.incoming && before.outgoing == after.outgoing;
     if let Some((one, other)) = (!same).then(|| are_disjoint(before, after)).flatten() {
         let detail = format!(
-            "{node:?} writes at {index} a membership under which {other:?} can decide without \
-             {one:?}, who could decide before: {before:?} -> {after:?}"
+            "{node:?} writes a membership at index {index} whose quorum {other:?} is disjoint \
+             from the previous quorum {one:?}: {before:?} -> {after:?}"
         );
         return Err(Violation::new("quorums-disjoint", detail));
     }

@@ -1,4 +1,4 @@
-//! `bench`: how fast the simulator is.
+//! The `bench` subcommand, which measures the simulator's speed.
 
 use std::process::ExitCode;
 use std::time::Instant;
@@ -9,29 +9,29 @@ use super::beside;
 use crate::plan::Plan;
 use crate::{Options, run_plan};
 
-/// Measure with a calm world.
+/// Measure the simulator's speed on a run without faults.
 #[derive(Debug, Args)]
 pub(super) struct Bench {
-    /// How many nodes.
+    /// Number of nodes.
     #[arg(long, default_value_t = 5)]
     nodes: usize,
-    /// How many simulated seconds.
+    /// Simulated duration in seconds.
     #[arg(long, default_value_t = 2_000)]
     seconds: u64,
-    /// With a database and three clients, who ask some thirty times a second.
+    /// Add a database and three clients (about 30 requests per second by default).
     #[arg(long)]
     databases: bool,
-    /// With a database: how long each client waits between two requests on average, in milliseconds.
+    /// Mean interval between a client's requests, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 100, requires = "databases")]
     every: u64,
-    /// How many runs; the best counts, for the others were disturbed. Beside madsim so many of each, 9 if
-    /// nothing is said, and the median counts.
+    /// Number of runs. The best is reported (default: 3), or with --beside-madsim the median of
+    /// each simulator (default: 9).
     #[arg(long)]
     runs: Option<u32>,
-    /// Have hosts without nodes send each other messages, here and on the simulator madsim, in turns.
+    /// Compare with madsim on a message-passing workload that has no Quorate nodes.
     #[arg(long, conflicts_with_all = ["nodes", "seconds", "databases"])]
     beside_madsim: bool,
-    /// One run of our side of that.
+    /// Run this simulator's side of the madsim comparison once.
     #[arg(long, hide = true)]
     messengers: bool,
 }
@@ -60,14 +60,14 @@ impl Bench {
             let (report, _) = run_plan(plan, Options::default());
             let micros = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX).max(1);
             if let Some(violation) = &report.violation {
-                println!("a calm world failed: {violation}");
+                println!("fault-free run failed: {violation}");
                 return ExitCode::FAILURE;
             }
             let pace = report.simulated_ms * 1_000 / micros;
             let events = report.events * 1_000_000 / micros;
             println!(
                 "{} nodes: {} simulated seconds in {} ms: {pace} simulated seconds and {events} \
-                 events a second, {} transactions",
+                 events per second, {} transactions",
                 self.nodes,
                 report.simulated_ms / 1_000,
                 micros / 1_000,
@@ -75,7 +75,7 @@ impl Bench {
             );
             best = best.max(pace);
         }
-        println!("best: {best} simulated seconds a second");
+        println!("best: {best} simulated seconds per second");
         ExitCode::SUCCESS
     }
 }

@@ -1,4 +1,4 @@
-//! `bench --beside-madsim`: one job on this simulator and on madsim, in turns.
+//! `bench --beside-madsim`: runs the same workload alternately on this simulator and on madsim.
 
 use std::io::{Error, Result};
 use std::path::{Path, PathBuf};
@@ -7,22 +7,23 @@ use std::time::Instant;
 
 use crate::messengers::{Job, Messengers};
 
-/// Where madsim's side is: a workspace of its own, for it wants `--cfg madsim`.
+/// The manifest of the madsim benchmark. It is a separate workspace because it needs `--cfg
+/// madsim`.
 const MANIFEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/beside-madsim/Cargo.toml");
-/// Where that is built.
+/// The build directory of the madsim benchmark.
 const TARGET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/beside-madsim");
 
 /// Five hosts, each sending 64 bytes to its four peers every 100 ms for 600 seconds.
 const JOB: Job = Job { hosts: 5, bytes: 64, every_ms: 100, for_ms: 600_000 };
 
-/// One run: what a side prints, as numbers in this order.
+/// The result of one run. Both benchmarks print these numbers in this order.
 #[derive(Clone, Copy, Debug)]
 struct Run {
-    /// Messages that have arrived.
+    /// Delivered messages.
     arrived: u64,
-    /// What passed in the world, in nanoseconds.
+    /// Simulated time in nanoseconds.
     simulated_ns: u64,
-    /// What passed outside, in nanoseconds.
+    /// Wall-clock time in nanoseconds.
     took_ns: u64,
 }
 
@@ -33,18 +34,16 @@ impl Run {
         Some(Self { arrived: next()?, simulated_ns: next()?, took_ns: next()? })
     }
 
-    /// Simulated seconds in a second.
     fn simulated_a_second(self) -> u64 {
         self.simulated_ns / self.took_ns.max(1)
     }
 
-    /// Messages in a second.
     fn messages_a_second(self) -> u64 {
         self.arrived.saturating_mul(1_000_000_000) / self.took_ns.max(1)
     }
 }
 
-/// Our side, as one run in a process of its own.
+/// Runs the workload once on this simulator and prints the result. Invoked in a child process.
 pub(super) fn one_side() -> ExitCode {
     let started = Instant::now();
     let done = Messengers::new(1, JOB).run();
@@ -52,7 +51,7 @@ pub(super) fn one_side() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Both sides in turns, so many times, and the medians.
+/// Runs both simulators `rounds` times and prints each result and the medians.
 pub(super) fn both_sides(rounds: u32) -> ExitCode {
     match measure(rounds) {
         Ok(()) => ExitCode::SUCCESS,
@@ -66,7 +65,7 @@ pub(super) fn both_sides(rounds: u32) -> ExitCode {
 fn measure(rounds: u32) -> Result<()> {
     println!(
         "{} hosts, each sending {} bytes to its {} peers every {} ms for {} simulated seconds: {} \
-         messages, each 1 to 10 ms under way",
+         messages with a latency of 1 to 10 ms",
         JOB.hosts,
         JOB.bytes,
         JOB.hosts - 1,
@@ -81,7 +80,7 @@ fn measure(rounds: u32) -> Result<()> {
     let mut runs = [Vec::new(), Vec::new()];
     println!("{HEAD}");
     for round in 0..rounds {
-        // Whoever begins has no advantage over the whole.
+        // Alternate which simulator goes first, so that neither has an advantage.
         for side in [round % 2, (round + 1) % 2] {
             if side == 0 {
                 runs[0].push(run(Command::new(&ours).args(["bench", "--messengers"]))?);
@@ -97,11 +96,11 @@ fn measure(rounds: u32) -> Result<()> {
     let [ours, madsim] = runs.map(median);
     println!("{}", line("median", ours, madsim));
     let tenths = 10 * ours.messages_a_second() / madsim.messages_a_second().max(1);
-    println!("{}.{} times as many messages a second as madsim", tenths / 10, tenths % 10);
+    println!("{}.{} times as many messages per second as madsim", tenths / 10, tenths % 10);
     Ok(())
 }
 
-/// Builds madsim's side, and says where it is.
+/// Builds the madsim benchmark and returns the path of its binary.
 fn build() -> Result<PathBuf> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
@@ -112,7 +111,7 @@ fn build() -> Result<PathBuf> {
     status
         .success()
         .then_some(path)
-        .ok_or_else(|| Error::other(format!("{MANIFEST} does not build")))
+        .ok_or_else(|| Error::other(format!("failed to build {MANIFEST}")))
 }
 
 fn run(command: &mut Command) -> Result<Run> {
@@ -120,16 +119,22 @@ fn run(command: &mut Command) -> Result<Run> {
     let said = String::from_utf8_lossy(&output.stdout);
     let run = Run::of(&said).filter(|_| output.status.success());
     let run = run.ok_or_else(|| {
-        Error::other(format!("{command:?}: {said}{}", String::from_utf8_lossy(&output.stderr)))
+        Error::other(format!(
+            "{command:?} failed: {said}{}",
+            String::from_utf8_lossy(&output.stderr)
+        ))
     })?;
     if run.arrived == JOB.messages() {
         Ok(run)
     } else {
-        Err(Error::other(format!("{command:?}: {} messages have arrived", run.arrived)))
+        Err(Error::other(format!(
+            "{command:?} delivered an unexpected number of messages: {}",
+            run.arrived
+        )))
     }
 }
 
-/// The run in the middle, by its pace; of an even number the slower one.
+/// The run with the median speed. For an even count, the slower of the middle two.
 fn median(mut runs: Vec<Run>) -> Run {
     runs.sort_by_key(|run| run.simulated_a_second());
     runs[(runs.len() - 1) / 2]

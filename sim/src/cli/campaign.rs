@@ -1,4 +1,5 @@
-//! `campaign`: many seeds on all cores, in chunks, so that a long one can be split and resumed.
+//! The `campaign` subcommand, which runs many seeds on all cores. Seeds are processed in chunks, so
+//! that a long campaign can be split and resumed.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -15,37 +16,37 @@ use crate::outcome::Report;
 use crate::plan::Profile;
 use crate::{Options, run_plan, run_plan_twice};
 
-/// So many seeds are handed to a worker, and noted as done, at once.
+/// The number of seeds that a worker takes, and marks as done, at a time.
 const CHUNK: u64 = 32;
-/// In so many runs everything that is counted happens.
+/// A campaign with at least this many runs fails if any counter stays at zero.
 const RUNS_ENOUGH: u64 = 2_000;
-/// In so many runs core comes to every rare state that it marks.
+/// A campaign with at least this many runs fails if any of core's coverage marks is never reached.
 const RUNS_TO_MARKS: u64 = 20_000;
-/// The summary is written so often.
+/// How often the summary file is saved.
 const SAVE_EVERY: Duration = Duration::from_secs(10);
 
 /// Run many seeds.
 #[derive(Clone, Debug, Args)]
 pub(super) struct Campaign {
-    /// Which seeds: `A..B`, B not included.
+    /// Range of seeds, `A..B`, excluding B.
     #[arg(long, value_parser = seeds)]
     seeds: Range<u64>,
-    /// How many at once; by default as many as there are cores.
+    /// Number of parallel runs (default: the number of cores).
     #[arg(long)]
     jobs: Option<usize>,
-    /// Only the i-th of n parts, counted from 1: `i/n`.
+    /// Run only part i of n of the seeds, written `i/n` and counted from 1.
     #[arg(long, value_parser = shard, default_value = "1/1")]
     shard: (u64, u64),
-    /// What the faults are about: crash, partition, disk, churn, client or swarm.
+    /// Fault profile: crash, partition, disk, churn, client or swarm.
     #[arg(long, default_value = "swarm")]
     profile: Profile,
-    /// Run every seed twice and compare every event.
+    /// Run every seed twice and check that all events are identical.
     #[arg(long)]
     twice: bool,
-    /// Go on after a failure, to count all of them.
+    /// Continue after a failure.
     #[arg(long)]
     keep_going: bool,
-    /// Write what became of it here, as JSON; a campaign that finds its own summary goes on from it.
+    /// Save progress and results to this JSON file. If the file exists, resume from it.
     #[arg(long)]
     summary: Option<PathBuf>,
 }
@@ -54,7 +55,7 @@ pub(super) fn seeds(text: &str) -> Result<Range<u64>, String> {
     let parts = text.split_once("..").and_then(|(a, b)| Some((a.parse().ok()?, b.parse().ok()?)));
     match parts {
         Some((from, to)) if from < to => Ok(from..to),
-        _ => Err(format!("'{text}' is not a range of seeds; write A..B with A below B")),
+        _ => Err(format!("invalid seed range '{text}': expected A..B with A less than B")),
     }
 }
 
@@ -62,19 +63,19 @@ fn shard(text: &str) -> Result<(u64, u64), String> {
     let parts = text.split_once('/').and_then(|(i, n)| Some((i.parse().ok()?, n.parse().ok()?)));
     match parts {
         Some((part, of)) if (1..=of).contains(&part) => Ok((part, of)),
-        _ => Err(format!("'{text}' is not a shard; write i/n with i from 1 to n")),
+        _ => Err(format!("invalid shard '{text}': expected i/n with i from 1 to n")),
     }
 }
 
-/// How long this thread has run on a processor: what else the machine does is not in it. Where the system does
-/// not say, nothing is counted.
+/// The CPU time of this thread, which is unaffected by other load. Zero if the OS does not report
+/// it.
 fn processor_time() -> Duration {
     let said = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let nanos = said.split_whitespace().next().and_then(|nanos| nanos.parse().ok());
     Duration::from_nanos(nanos.unwrap_or(0))
 }
 
-/// What the workers share.
+/// State shared by the worker threads.
 struct Work<'a> {
     campaign: &'a Campaign,
     next: AtomicU64,
@@ -126,8 +127,8 @@ impl Campaign {
         let held = Summary::load(path)?;
         if !held.is_of(&new) {
             return Err(format!(
-                "{} is the summary of another campaign (seeds {:?}, shard {:?}, twice {}, profile \
-                 {:?}); name another file or remove it",
+                "{} is the summary of a different campaign (seeds {:?}, shard {:?}, twice {}, \
+                 profile {:?}); choose another file or remove it",
                 path.display(),
                 held.seeds,
                 held.shard,
@@ -138,14 +139,14 @@ impl Campaign {
         Ok(held)
     }
 
-    /// The chunks of this shard, counted within it.
+    /// The chunk numbers of this part of the campaign, counted from 0.
     fn chunks(&self) -> Range<u64> {
         let all = (self.seeds.end - self.seeds.start).div_ceil(CHUNK);
         let (part, of) = self.shard;
         0..(all + of - part) / of
     }
 
-    /// The seeds of a chunk: the shards take turns.
+    /// The seeds of a chunk. Chunks are assigned to the parts round-robin.
     fn chunk(&self, number: u64) -> Range<u64> {
         let (part, of) = self.shard;
         let from = self.seeds.start + (number * of + part - 1) * CHUNK;
@@ -160,7 +161,7 @@ impl Campaign {
         print!("{}", summary.to_text(took));
         let never = summary.never(RUNS_ENOUGH, RUNS_TO_MARKS);
         if !never.is_empty() {
-            println!("FAILED: what never happened was not tested: {}", never.join(", "));
+            println!("FAILED: coverage gap, these events never occurred: {}", never.join(", "));
             return ExitCode::FAILURE;
         }
         let Some(failure) = summary.failures.first() else { return ExitCode::SUCCESS };
@@ -243,7 +244,7 @@ impl Work<'_> {
     }
 }
 
-/// The failure of a report, if it has one.
+/// Extracts the failure from a report, if it has one.
 impl From<&Report> for Option<Failure> {
     fn from(report: &Report) -> Self {
         report.violation.as_ref().map(|violation| Failure {
@@ -272,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shards_share_the_seeds_without_gap_or_overlap() {
+    fn shards_cover_all_seeds_without_overlap() {
         for (seeds, of) in [(0..1_000, 3), (7..8, 2), (5..5 + 32 * 7 + 1, 4), (0..32, 1)] {
             let mut seen: Vec<u64> = Vec::new();
             for part in 1..=of {
@@ -285,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_and_shards_that_make_no_sense_are_refused() {
+    fn rejects_invalid_ranges_and_shards() {
         assert_eq!(seeds("3..9"), Ok(3..9));
         assert!(seeds("9..3").is_err() && seeds("3").is_err() && seeds("a..b").is_err());
         assert_eq!(shard("2/8"), Ok((2, 8)));

@@ -1,4 +1,4 @@
-//! The command line.
+//! The command-line interface of `quorate-sim`.
 
 mod bench;
 mod beside;
@@ -13,7 +13,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-/// A seeded world that drives real Quorate nodes and injects every fault it can.
+/// Deterministic simulator that runs real Quorate nodes under seeded fault injection.
 #[derive(Debug, Parser)]
 #[command(name = "quorate-sim", version, about, after_help = EXAMPLES)]
 struct Arguments {
@@ -34,22 +34,22 @@ const EXAMPLES: &str = "Examples:
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run one seed and say what became of it.
+    /// Run one seed and print the result.
     Run(single::Run),
-    /// Run many seeds; exit 1 with the command that replays the first failure.
+    /// Run many seeds. On failure, print a replay command and exit with status 1.
     Campaign(campaign::Campaign),
-    /// Print the faults and orders of a seed, to be saved, edited, and run again by `run --case`.
+    /// Print a seed's faults and operator requests as a case that `run --case` can replay.
     Schedule(shrink::Schedule),
-    /// Leave out of a run that fails whatever it also fails without, and print it as a test.
+    /// Minimize a failing run and print it as a regression test.
     Shrink(shrink::Shrink),
-    /// For each deliberate fault of core: how long until it is found.
+    /// Enable each deliberate bug in core and report how many seeds it takes to detect it.
     #[cfg(quorate_faults)]
     Mutants(mutants::Mutants),
-    /// Measure simulated seconds and events a second with five nodes and no faults.
+    /// Measure simulated seconds and events per second on a run without faults.
     Bench(bench::Bench),
 }
 
-/// Reads the command line and does what it says.
+/// Parses the command line and runs the subcommand.
 #[must_use]
 pub fn main() -> ExitCode {
     match Arguments::parse().command {

@@ -1,5 +1,5 @@
-//! `mutants`: that the simulator can find what is wrong. Only in a build with
-//! `--cfg quorate_faults`.
+//! The `mutants` subcommand: mutation testing that shows the simulator detects deliberate bugs in
+//! core. Requires a build with `--cfg quorate_faults`.
 
 use std::ops::Range;
 use std::process::ExitCode;
@@ -12,21 +12,21 @@ use quorate_core::{Fault, set_fault};
 use super::campaign::seeds;
 use crate::{Options, run};
 
-/// Switch on each deliberate fault of core, and look for it.
+/// Enable each deliberate bug in core and search for a seed that detects it.
 #[derive(Debug, Args)]
 pub(super) struct Mutants {
-    /// Which seeds to try at most.
+    /// Range of seeds to try.
     #[arg(long, value_parser = seeds, default_value = "0..5000")]
     seeds: Range<u64>,
-    /// Only this fault.
+    /// Test only this deliberate bug.
     #[arg(long)]
     fault: Option<Fault>,
-    /// How many worlds at once; by default as many as there are cores.
+    /// Number of parallel runs (default: the number of cores).
     #[arg(long)]
     jobs: Option<usize>,
 }
 
-/// How a fault was found.
+/// The seed and invariant that detected a deliberate bug.
 struct Found {
     seed: u64,
     tried: u64,
@@ -76,7 +76,7 @@ impl Mutants {
             set_fault(None);
             if run(seed, Options::default()).0.is_clean() {
                 let tried = seed - self.seeds.start + 1;
-                let again = "a failure that does not repeat".to_owned();
+                let again = "failure did not reproduce".to_owned();
                 let invariant = violation.map_or(again, |violation| violation.invariant);
                 return Some(Found { seed, tried, invariant });
             }

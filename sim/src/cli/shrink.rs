@@ -1,4 +1,5 @@
-//! `shrink` and `schedule`: a run as a file, and the least of it that still fails.
+//! The `schedule` and `shrink` subcommands, which save a run as a case file and minimize a failing
+//! run.
 
 use std::fmt;
 use std::num::NonZeroUsize;
@@ -11,29 +12,29 @@ use clap::Args;
 use crate::plan::{Case, Due, Profile};
 use crate::shrink::{Effort, as_test, shrink};
 
-/// A seed, or a file.
+/// A seed or a case file.
 #[derive(Clone, Debug, Args)]
 #[group(required = true, multiple = false)]
 struct Source {
-    /// Which seed.
+    /// Seed of the run.
     #[arg(long)]
     seed: Option<u64>,
-    /// A case that was saved by `schedule` or `shrink`, perhaps edited since.
+    /// Case file written by `schedule` or `shrink`. It may be edited by hand.
     #[arg(long)]
     case: Option<PathBuf>,
 }
 
-/// Which run: what a seed draws, or what a file holds.
+/// Selects a run, by seed and profile or by case file.
 #[derive(Clone, Debug, Args)]
 pub(super) struct Which {
     #[command(flatten)]
     source: Source,
-    /// What the faults of the seed are about: crash, partition, disk, churn, client or swarm.
+    /// Fault profile: crash, partition, disk, churn, client or swarm.
     #[arg(long, default_value = "swarm", conflicts_with = "case")]
     profile: Profile,
 }
 
-/// As it is named on a command line.
+/// Formats the selection as command-line arguments.
 impl fmt::Display for Which {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seed = self.source.seed.unwrap_or_default();
@@ -46,17 +47,17 @@ impl fmt::Display for Which {
 }
 
 impl Which {
-    /// The case; in words why there is none.
+    /// Loads or generates the selected case. The error is a message for the user.
     pub(super) fn case(&self) -> Result<Case, String> {
         match (&self.source.case, self.source.seed) {
             (Some(path), _) => {
                 let text = std::fs::read_to_string(path)
                     .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
                 Case::parse(&text)
-                    .map_err(|error| format!("{} is no case: {error}", path.display()))
+                    .map_err(|error| format!("invalid case file {}: {error}", path.display()))
             }
             (None, Some(seed)) => Ok(Case::of(seed, self.profile)),
-            (None, None) => Err("name a seed or a case".to_owned()),
+            (None, None) => Err("specify --seed or --case".to_owned()),
         }
     }
 }
@@ -65,16 +66,16 @@ fn write(path: &Path, text: &str) -> Result<(), String> {
     std::fs::write(path, text).map_err(|error| format!("cannot write {}: {error}", path.display()))
 }
 
-/// Print the faults and orders of a seed, to be saved, edited, and run again.
+/// Print a seed's faults and operator requests as a case that can be edited and replayed.
 #[derive(Clone, Debug, Args)]
 pub(super) struct Schedule {
-    /// Which seed.
+    /// Seed of the run.
     #[arg(long)]
     seed: u64,
-    /// What its faults are about: crash, partition, disk, churn, client or swarm.
+    /// Fault profile: crash, partition, disk, churn, client or swarm.
     #[arg(long, default_value = "swarm")]
     profile: Profile,
-    /// Write them here instead.
+    /// Write the case to this file instead of standard output.
     #[arg(long)]
     out: Option<PathBuf>,
 }
@@ -103,21 +104,21 @@ fn said(result: Result<(), String>) -> ExitCode {
     }
 }
 
-/// Leave out of a run that fails whatever it also fails without.
+/// Minimize a failing run by removing everything that the failure does not depend on.
 #[derive(Clone, Debug, Args)]
 pub(super) struct Shrink {
     #[command(flatten)]
     which: Which,
-    /// Write the least case that was found here, as JSON.
+    /// Write the smallest failing case to this JSON file.
     #[arg(long)]
     out: Option<PathBuf>,
-    /// Stop after so many seconds with what was found by then.
+    /// Time limit in seconds. When it expires, the smallest case so far is reported.
     #[arg(long, default_value_t = 600)]
     seconds: u64,
-    /// How many runs at once; by default as many as there are cores.
+    /// Number of parallel runs (default: the number of cores).
     #[arg(long)]
     jobs: Option<NonZeroUsize>,
-    /// A deliberate fault of core, by name.
+    /// Enable this deliberate bug in core.
     #[cfg(quorate_faults)]
     #[arg(long)]
     fault: Option<quorate_core::Fault>,
@@ -137,7 +138,7 @@ impl Shrink {
         let effort = Effort { jobs, time: Duration::from_secs(self.seconds) };
         let tell = |case: &Case| {
             let hosts = case.plan().starting().count();
-            format!("{} faults and orders, {hosts} hosts", case.schedule.len())
+            format!("{} scheduled actions, {hosts} hosts", case.schedule.len())
         };
         eprintln!("seed {}: {}", case.seed, tell(&case));
         let found = shrink(case, effort, &mut |case, runs| {
@@ -145,9 +146,12 @@ impl Shrink {
         })?;
         let (case, violation) = (&found.case, &found.violation);
         println!("{violation}");
-        println!("{} are left, after {} runs", tell(case), found.runs);
+        println!("{} are left after {} runs", tell(case), found.runs);
         if found.stopped {
-            println!("stopped after {} s: there may be less (--seconds)", self.seconds);
+            println!(
+                "time limit of {} s reached; a smaller case may exist (raise --seconds)",
+                self.seconds
+            );
         }
         let mut in_time: Vec<&Due> = case.schedule.iter().collect();
         in_time.sort_by_key(|due| due.at);

@@ -1,4 +1,4 @@
-//! `run`: one seed.
+//! The `run` subcommand, which runs a single seed or case.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -13,7 +13,7 @@ use crate::{Options, run_plan, run_plan_twice};
 
 use super::shrink::Which;
 
-/// How many of the last lines are shown of a run that failed.
+/// The number of trailing trace lines printed for a failed run.
 const LINES_SHOWN: usize = 60;
 
 /// Run one seed.
@@ -21,17 +21,17 @@ const LINES_SHOWN: usize = 60;
 pub(super) struct Run {
     #[command(flatten)]
     which: Which,
-    /// Print what was drawn, and every event; twice: heartbeats too.
+    /// Print the plan and every event. Repeat to include heartbeats.
     #[arg(long, short, action = clap::ArgAction::Count)]
     verbose: u8,
-    /// Run it twice and compare every event.
+    /// Run twice and check that all events are identical.
     #[arg(long)]
     twice: bool,
-    /// Write the run as a page, to be watched event by event: one file, for any browser. What is asked
-    /// for and sent, what hosts are, faults, and where an invariant is broken are in it.
+    /// Write an interactive timeline of the run to a self-contained HTML file. It shows requests,
+    /// messages, Raft roles, faults and any invariant violation.
     #[arg(long, value_name = "FILE", conflicts_with = "twice")]
     html: Option<PathBuf>,
-    /// A deliberate fault of core, by name.
+    /// Enable this deliberate bug in core.
     #[cfg(quorate_faults)]
     #[arg(long)]
     fault: Option<quorate_core::Fault>,
@@ -88,12 +88,12 @@ impl Run {
             let page = page(&plan, &report, &recording, &self.command());
             std::fs::write(file, page)
                 .map_err(|error| format!("cannot write {}: {error}", file.display()))?;
-            println!("{} shows it", file.display());
+            println!("timeline written to {}", file.display());
         }
         Ok(report)
     }
 
-    /// What repeats this run.
+    /// The command line that replays this run.
     fn command(&self) -> String {
         #[cfg(quorate_faults)]
         let fault = self.fault.map_or(String::new(), |fault| format!(" --fault {}", fault.name()));
@@ -104,7 +104,7 @@ impl Run {
     }
 }
 
-/// What became of a run, in a line.
+/// Formats the result of a run.
 pub(super) fn line(report: &Report) -> String {
     let seconds = report.simulated_ms / 1_000;
     let head = format!(
@@ -116,11 +116,11 @@ pub(super) fn line(report: &Report) -> String {
             format!("{head}\nFAILED at {} ms: {violation}", report.violated_at / 1_000_000)
         }
         (None, Some(ms)) if report.reasons.is_empty() => {
-            format!("{head}, one healthy cluster {ms} ms after the last fault")
+            format!("{head}, converged to one healthy cluster {ms} ms after the last fault")
         }
         (None, Some(ms)) => {
             format!(
-                "{head}, settled {ms} ms after the last fault, held back by {:?}",
+                "{head}, stable {ms} ms after the last fault, degraded for known reasons: {:?}",
                 report.reasons
             )
         }

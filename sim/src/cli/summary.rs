@@ -1,4 +1,4 @@
-//! What became of a campaign, kept as JSON, so that it can go on where it was stopped.
+//! The results of a campaign, saved as JSON so that an interrupted campaign can resume.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -19,7 +19,7 @@ pub(super) struct Failure {
     pub(super) detail: String,
 }
 
-/// The sum of many reports.
+/// The aggregated reports of a campaign.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Summary {
     pub(super) seeds: Range<u64>,
@@ -27,22 +27,22 @@ pub(super) struct Summary {
     pub(super) twice: bool,
     #[serde(default)]
     pub(super) profile: Profile,
-    /// Ranges of seeds that are done, in order, apart from each other.
+    /// Completed seed ranges, sorted and disjoint.
     done: Vec<Range<u64>>,
     runs: u64,
     events: u64,
     simulated_ms: u64,
-    /// Processor time that it took, on all cores together.
+    /// CPU time summed over all cores.
     #[serde(default)]
     processor_ms: u64,
     converged_ms_max: u64,
-    /// The seed that took so long.
+    /// The seed that took longest to converge.
     #[serde(default)]
     slowest: u64,
-    /// Runs that were held back, by reason.
+    /// The number of runs that ended degraded, by reason.
     reasons: BTreeMap<String, u64>,
     counts: BTreeMap<String, u64>,
-    /// How often core came to the states that it marks.
+    /// How often each of core's coverage marks was reached.
     #[serde(default)]
     marks: BTreeMap<String, u64>,
     pub(super) failures: Vec<Failure>,
@@ -72,7 +72,6 @@ impl Summary {
         }
     }
 
-    /// Whether both are of the same campaign.
     pub(super) fn is_of(&self, other: &Self) -> bool {
         let of = |it: &Self| (it.seeds.clone(), it.shard, it.twice, it.profile);
         of(self) == of(other)
@@ -97,7 +96,6 @@ impl Summary {
         self.failures.extend(Option::<Failure>::from(report));
     }
 
-    /// Runs took so much of a core.
     pub(super) fn took(&mut self, processor: Duration) {
         self.processor_ms += u64::try_from(processor.as_millis()).unwrap_or(u64::MAX);
     }
@@ -119,7 +117,6 @@ impl Summary {
         self.done.iter().any(|range| range.start <= seeds.start && seeds.end <= range.end)
     }
 
-    /// Whether it is time to save it again.
     pub(super) fn is_due(&self, every: Duration) -> bool {
         self.saved.is_none_or(|at| at.elapsed() >= every)
     }
@@ -127,12 +124,12 @@ impl Summary {
     pub(super) fn load(path: &Path) -> Result<Self, String> {
         let text = std::fs::read_to_string(path)
             .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-        serde_json::from_str(&text).map_err(|error| {
-            format!("{} is not the summary of a campaign: {error}", path.display())
-        })
+        serde_json::from_str(&text)
+            .map_err(|error| format!("invalid campaign summary {}: {error}", path.display()))
     }
 
-    /// Writes it beside and renames it, so that a killed campaign leaves a whole summary.
+    /// Writes a temporary file and renames it, so that killing the campaign cannot leave a partial
+    /// summary.
     pub(super) fn save(&self, path: &Path) -> Result<(), String> {
         let beside = path.with_extension("part");
         let text = serde_json::to_string_pretty(self).map_err(|error| error.to_string())?;
@@ -144,8 +141,8 @@ impl Summary {
         self.saved = Some(Instant::now());
     }
 
-    /// What has not happened once in a campaign of at least so many runs, and what core marks in one of at
-    /// least so many more.
+    /// The counters that are still zero, once there are at least `runs` runs, and the marks never
+    /// reached, once there are at least `runs_to_marks`.
     pub(super) fn never(&self, runs: u64, runs_to_marks: u64) -> Vec<&str> {
         let counts = self.counts.iter().filter(|_| self.runs >= runs);
         let marks = self.marks.iter().filter(|_| self.runs >= runs_to_marks);
@@ -153,14 +150,14 @@ impl Summary {
         never.map(|(name, _)| name.as_str()).collect()
     }
 
-    /// For people.
+    /// Formats the summary for the terminal.
     pub(super) fn to_text(&self, took: Duration) -> String {
         let mut text = String::new();
         let seconds = self.simulated_ms / 1_000;
         let _infallible = writeln!(
             text,
             "{} runs of seeds {:?}, {} events, {seconds} simulated seconds, in {} s and {:.2} \
-             core-hours; the slowest, {}, settled after {} ms",
+             core-hours; slowest to converge: seed {} after {} ms",
             self.runs,
             self.seeds,
             self.events,
@@ -169,12 +166,12 @@ impl Summary {
             self.slowest,
             self.converged_ms_max
         );
-        let _infallible = writeln!(text, "held back: {:?}", self.reasons);
+        let _infallible = writeln!(text, "degraded runs by reason: {:?}", self.reasons);
         let list = |(name, count): (&String, &u64)| format!("{name} {count}");
         let counts: Vec<String> = self.counts.iter().map(list).collect();
         let _infallible = writeln!(text, "{}", counts.join(", "));
         let marks: Vec<String> = self.marks.iter().map(list).collect();
-        let _infallible = writeln!(text, "rare states: {}", marks.join(", "));
+        let _infallible = writeln!(text, "coverage marks: {}", marks.join(", "));
         let mut kinds: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
         for failure in &self.failures {
             kinds.entry(&failure.invariant).or_default().push(failure.seed);
@@ -193,13 +190,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_never_happened_in_a_long_campaign_is_named() {
+    fn reports_uncovered_events_only_in_long_campaigns() {
         let mut summary = Summary::new(0..2, (1, 1), false, Profile::Swarm);
         let counts = [("rare".to_owned(), 0), ("usual".to_owned(), 1)].into();
         let marks = [("reached".to_owned(), 1), ("missed".to_owned(), 0)].into();
         let report = Report { counts, marks, ..Report::default() };
         summary.add(&report);
-        assert!(summary.never(2, 3).is_empty(), "it is too short");
+        assert!(summary.never(2, 3).is_empty(), "the campaign is too short");
         summary.add(&report);
         assert_eq!(summary.never(2, 3), ["rare"]);
         summary.add(&report);
@@ -207,14 +204,14 @@ mod tests {
     }
 
     #[test]
-    fn a_summary_that_was_saved_goes_on_where_it_was() {
+    fn saved_summary_keeps_completed_seeds() {
         let mut summary = Summary::new(0..100, (1, 1), true, Profile::Swarm);
         for range in [32..64, 0..32, 96..100] {
             summary.mark_done(&range);
         }
         assert_eq!(summary.done, [0..64, 96..100]);
-        let text = serde_json::to_string(&summary).expect("plain values");
-        let back: Summary = serde_json::from_str(&text).expect("its own text");
+        let text = serde_json::to_string(&summary).expect("serializes");
+        let back: Summary = serde_json::from_str(&text).expect("deserializes");
         assert!(back.is_of(&summary));
         assert!(back.has_done(&(0..64)) && back.has_done(&(97..98)) && !back.has_done(&(60..70)));
     }

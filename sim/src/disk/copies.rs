@@ -1,4 +1,4 @@
-//! The files of the copies of shards in a directory.
+//! The simulated database files of the shard copies in a data directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,18 +11,18 @@ use quorate_core::{Generation, LogId};
 /// All files of one shard.
 #[derive(Clone, Debug, Default)]
 pub struct Files {
-    /// What they hold: durable, in the system's memory, and open.
+    /// The file contents: durable, in the page cache, and in open transactions.
     pub held: MemoryFiles,
-    /// Generations that are damaged: whoever opens or reads them finds out.
+    /// Corrupt generations. Opening or reading one fails.
     pub rotten: BTreeSet<Generation>,
-    /// Generations in whose place a copy of another shard lies.
+    /// Generations whose file was replaced by a copy of another shard.
     pub misplaced: BTreeSet<Generation>,
-    /// What was put away last, in this order, as a directory says that was not synced since.
+    /// Generations archived since the directory was last synced, oldest first.
     unsynced: Vec<Generation>,
 }
 
 impl Files {
-    /// Carries out a call; whatever puts a file in its place syncs the directory with it.
+    /// Executes a file operation. Operations that install a file also sync the directory.
     pub fn carry_out(&mut self, call: CopyCall) -> Option<CopyAnswer> {
         let tidies = matches!(call, CopyCall::Tidy { .. });
         let names = matches!(
@@ -41,18 +41,18 @@ impl Files {
         answer
     }
 
-    /// How many files were put away since the directory was synced.
+    /// The number of files archived since the directory was last synced.
     #[must_use]
     pub fn unsynced(&self) -> usize {
         self.unsynced.len()
     }
 
-    /// The directory is synced: what was put away is gone from it.
+    /// Syncs the directory, which makes all archive renames durable.
     pub fn sync_names(&mut self) {
         self.unsynced.clear();
     }
 
-    /// Only the first `kept` of them are; the others lie where they lay.
+    /// Simulates a crash in which only the first `kept` unsynced archive renames survive.
     pub fn lose_names_after(&mut self, kept: usize) {
         while self.unsynced.len() > kept
             && let Some(generation) = self.unsynced.pop()
@@ -63,36 +63,36 @@ impl Files {
         self.unsynced.clear();
     }
 
-    /// A copy, if it lies there.
+    /// The file of a generation, if it exists.
     pub fn copy(&mut self, generation: Generation) -> Option<&mut Memory> {
         self.held.generations.get_mut(&generation)
     }
 
-    /// Whether a copy lies there and is whole.
+    /// Whether a generation's file exists and is neither corrupt nor misplaced.
     #[must_use]
     pub fn is_sound(&self, generation: Generation) -> bool {
         let spoiled = self.rotten.contains(&generation) || self.misplaced.contains(&generation);
         self.held.generations.contains_key(&generation) && !spoiled
     }
 
-    /// A generation is written anew.
+    /// Clears the injected faults of a generation that is being rewritten.
     pub fn renewed(&mut self, generation: Generation) {
         self.rotten.remove(&generation);
         self.misplaced.remove(&generation);
     }
 
-    /// The file of a copy is replaced by one of another shard.
+    /// Replaces a generation's file with a copy of another shard.
     pub fn misplace(&mut self, generation: Generation, mut other: Memory) {
         other.kill();
         let synced = other.sync();
-        debug_assert!(synced.is_ok(), "nothing is open, and nothing fails");
+        debug_assert!(synced.is_ok(), "syncing an idle in-memory copy cannot fail");
         self.held.generations.insert(generation, other);
         self.rotten.remove(&generation);
         self.misplaced.insert(generation);
     }
 }
 
-/// All of them, by log.
+/// The files of all shards in a directory, by log.
 pub type Copies = BTreeMap<LogId, Files>;
 
 #[cfg(test)]
@@ -100,12 +100,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_put_away_and_not_synced_lies_where_it_lay_after_the_power_has_failed() {
+    fn power_loss_undoes_unsynced_archive_renames() {
         let [old, middle, live] = [1, 2, 3].map(Generation);
         for kept in 0..=2 {
             let mut files = Files::default();
             for generation in [old, middle, live] {
-                files.held.open(generation, true).expect("it is made");
+                files.held.open(generation, true).expect("creates the copy");
             }
             let name = ("db".to_owned(), "main".to_owned());
             files.carry_out(CopyCall::Tidy { live: Some(live), receiving: false, name });

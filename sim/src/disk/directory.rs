@@ -1,4 +1,4 @@
-//! One data directory.
+//! A simulated data directory.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,70 +10,72 @@ use quorate_core::{
 use super::copies::{Copies, Files};
 use super::shadow::{Change, Shadow};
 
-/// Which directory of the world.
+/// Identifies a directory within a run.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct DirId(pub usize);
 
-/// A batch of operations on its way to the disk.
+/// A batch of storage operations that is not yet durable.
 #[derive(Clone, Debug)]
 pub struct Batch {
-    /// What the node calls it.
+    /// The id that the node assigned to the batch.
     pub id: PersistId,
-    /// In order.
+    /// The operations, in order.
     pub ops: Vec<StorageOp>,
 }
 
-/// An earlier durable state, as a backup would hold it.
+/// A file-system backup of a directory's durable state.
 #[derive(Clone, Debug)]
 pub struct OldCopy {
-    /// When it was made, in the world's time.
+    /// The simulated time at which the backup was made.
     pub at: u64,
-    /// What it holds.
+    /// The identity and logs.
     pub held: Recovered,
-    /// The copies of shards in it.
+    /// The files of the shard copies.
     pub copies: Copies,
 }
 
-/// One data directory: the durable state and what is outstanding.
+/// A data directory: its durable state and its pending writes.
 #[derive(Debug)]
 pub struct Directory {
-    /// Whose it is.
+    /// The node that the directory belongs to.
     pub node: NodeId,
-    /// What a restart would find.
+    /// The state that a restart would find.
     pub durable: Recovered,
-    /// The configuration log of `durable`, in short.
+    /// A summary of the durable configuration log.
     pub durable_log: Shadow,
-    /// The configuration log once all that is outstanding is durable, in short.
+    /// A summary of the configuration log including pending writes.
     pub written_log: Shadow,
-    /// The logs of shards in `durable`, in short.
+    /// Summaries of the durable shard logs.
     pub durable_shards: BTreeMap<LogId, Shadow>,
-    /// The logs of shards once all that is outstanding is durable, in short.
+    /// Summaries of the shard logs including pending writes.
     pub written_shards: BTreeMap<LogId, Shadow>,
-    /// The files of the copies of shards.
+    /// The files of the shard copies.
     pub engines: Copies,
-    /// Entries that cannot be read back any more.
+    /// Corrupt entries, which can no longer be read.
     rotten: BTreeMap<LogId, BTreeSet<Index>>,
-    /// Logs of which that was found out. What shows it is kept: they are never sound again.
+    /// Logs in which a restart has detected corruption. The flag is persistent until the log is
+    /// dropped.
     damaged: BTreeSet<LogId>,
-    /// Logs of dropped databases as they were: what was promised of them was true.
+    /// The final state of the logs of dropped shards, kept to validate earlier acknowledgements.
     dropped: BTreeMap<LogId, Shadow>,
-    /// Handed out by the node and not yet durable, oldest first.
+    /// Batches that are submitted but not yet durable, oldest first.
     pub pending: VecDeque<Batch>,
     /// Every vote that was ever durable here, by log and term.
     pub votes: BTreeMap<(LogId, Term), NodeId>,
-    /// It counts no more (wiped, moved aside, superseded by a copy, or replaced by an older one),
-    /// and its logs were these when it did so: what it had promised until then it will never break.
+    /// Set once the directory is retired (wiped, moved aside, superseded by a clone, or rolled
+    /// back), to its logs at that time. It never votes again, so its earlier acknowledgements still
+    /// count.
     pub gone: Option<BTreeMap<LogId, Shadow>>,
-    /// An old copy was put back into it, so that it must be found out as stale.
+    /// Whether the directory was rolled back to a backup. Peers must then detect it as stale.
     pub restored: bool,
-    /// Backups of it.
+    /// Backups of this directory, oldest first.
     pub copies: Vec<OldCopy>,
-    /// Every start that it ever knew, old copies put back included.
+    /// Every incarnation ever recorded here, including those lost in a rollback.
     pub starts: Vec<Start>,
 }
 
 impl Directory {
-    /// A directory that holds `recovered` and nothing else.
+    /// Creates a directory that contains only `recovered`.
     #[must_use]
     pub fn new(recovered: Recovered) -> Self {
         let log = Shadow::of(&recovered, LogId::CONFIGURATION);
@@ -100,16 +102,17 @@ impl Directory {
         }
     }
 
-    /// Takes one operation of a batch that [`Directory::enqueue`] takes whole.
+    /// Applies one operation to the summaries of pending state. The caller then passes the whole
+    /// batch to [`Directory::enqueue`].
     pub fn write(&mut self, op: &StorageOp) -> Change {
         if matches!(op, StorageOp::DropLog { log: LogId::CONFIGURATION }) {
-            // What it voted there it voted for a cluster that never was.
+            // These votes belong to an interrupted bootstrap, whose cluster never existed.
             self.votes.retain(|(log, _), _| *log != LogId::CONFIGURATION);
         }
         apply(&mut self.written_log, &mut self.written_shards, op)
     }
 
-    /// A log as it is once all that is outstanding is durable.
+    /// A log including its pending writes.
     #[must_use]
     pub fn written(&self, log: LogId) -> Option<&Shadow> {
         match log {
@@ -127,18 +130,19 @@ impl Directory {
         }
     }
 
-    /// A new event begins.
+    /// Forgets the memberships that were in force before the previous event.
     pub fn forget_previous(&mut self) {
         self.written_log.forget_previous();
         self.written_shards.values_mut().for_each(Shadow::forget_previous);
     }
 
-    /// Takes a batch; it is durable when [`Directory::sync`] says so.
+    /// Queues a batch. It becomes durable in a later [`Directory::sync`].
     pub fn enqueue(&mut self, batch: Batch) {
         self.pending.push_back(batch);
     }
 
-    /// The oldest outstanding batch is durable; says which logs of shards have grown.
+    /// Makes the oldest pending batch durable. Returns its id and the shard logs that it appended
+    /// to.
     pub fn sync(&mut self) -> Option<(PersistId, Vec<LogId>)> {
         let batch = self.pending.pop_front()?;
         let mut grown = Vec::new();
@@ -186,8 +190,8 @@ impl Directory {
         self.durable_shards.iter().map(|(log, held)| (*log, end(held))).collect()
     }
 
-    /// Entries of a log rot: the `back`th before the last, and `more` others, each as many further
-    /// on. Whether there are any.
+    /// Corrupts the entry `back` positions before the last, and `more` earlier entries at the same
+    /// spacing, wrapping around. Returns false if the log is empty.
     pub fn rot(&mut self, log: LogId, back: usize, more: usize) -> bool {
         let Some(held) = self.durable.logs.get(&log).filter(|held| !held.entries.is_empty()) else {
             return false;
@@ -201,24 +205,25 @@ impl Directory {
         true
     }
 
-    /// Whether entries of a log are rotten here.
+    /// Whether any log is corrupt, detected or not.
     #[must_use]
     pub fn has_rotten_logs(&self) -> bool {
         !(self.rotten.is_empty() && self.damaged.is_empty())
     }
 
-    /// Whether that was found out for this log: then nobody decides by it.
+    /// Whether the node abstains from voting in this log because it has detected corruption in it
+    /// or in the configuration log.
     #[must_use]
     pub fn abstains_from(&self, log: LogId) -> bool {
         [log, LogId::CONFIGURATION].iter().any(|log| self.damaged.contains(log))
     }
 
-    /// Takes over what is rotten from the disk of which this is a copy.
+    /// Copies the log corruption of the directory that this one was cloned from.
     pub fn rots_like(&mut self, other: &Self) {
         (self.rotten, self.damaged) = (other.rotten.clone(), other.damaged.clone());
     }
 
-    /// What is written anew, or put away, is not rotten.
+    /// Clears the corruption of entries that an operation overwrites or removes.
     fn replace_rotten(&mut self, op: &StorageOp) {
         let Some(log) = op.log().filter(|_| self.has_rotten_logs()) else { return };
         let rotten = self.rotten.entry(log).or_default();
@@ -240,10 +245,10 @@ impl Directory {
         }
     }
 
-    /// The answer to a question for entries of a log.
+    /// Reads entries of a log, stopping before the first corrupt one.
     ///
     /// # Errors
-    /// The first of them cannot be read back.
+    /// Fails if the first requested entry is corrupt.
     pub fn read(&self, log: LogId, read: LogRead) -> Result<Vec<Entry>, Unreadable> {
         let held = self.durable.logs.get(&log);
         let mut entries = held.map_or(Vec::new(), |held| held.read(read));
@@ -257,8 +262,8 @@ impl Directory {
         Ok(entries)
     }
 
-    /// What a process that starts is given: of the logs of shards only the newest entries, and of
-    /// those in which some are rotten what is before.
+    /// The state that a starting process recovers. Shard logs include only the newest entries, and
+    /// a corrupt log ends before its first corrupt entry.
     #[must_use]
     pub fn recovered(&mut self, window: Window) -> Recovered {
         let mut recovered = self.durable.clone();
@@ -275,13 +280,14 @@ impl Directory {
         recovered
     }
 
-    /// How many operations are outstanding.
+    /// The number of pending operations.
     #[must_use]
     pub fn outstanding(&self) -> usize {
         self.pending.iter().map(|batch| batch.ops.len()).sum()
     }
 
-    /// The process is gone: the first `survive` outstanding operations are durable, the others lost.
+    /// Simulates a crash: the first `survive` pending operations become durable and the rest are
+    /// lost.
     pub fn crash(&mut self, survive: usize) {
         let pending = std::mem::take(&mut self.pending);
         for op in pending.iter().flat_map(|batch| &batch.ops).take(survive) {
@@ -291,7 +297,7 @@ impl Directory {
         self.written_shards = self.durable_shards.clone();
     }
 
-    /// Makes a backup; only the latest `keep` are kept.
+    /// Makes a backup, discarding the oldest one if the limit is reached.
     pub fn back_up(&mut self, at: u64, keep: usize) {
         if self.copies.len() >= keep {
             self.copies.remove(0);
@@ -300,8 +306,7 @@ impl Directory {
         self.copies.push(OldCopy { at, held, copies });
     }
 
-    /// Puts an old copy back, as an operator with a backup would. From here on the directory counts
-    /// for nothing and must be found out.
+    /// Rolls the directory back to a backup. This retires it, and peers must detect it as stale.
     pub fn restore(&mut self, copy: OldCopy) {
         self.retire();
         self.durable_log = Shadow::of(&copy.held, LogId::CONFIGURATION);
@@ -316,7 +321,7 @@ impl Directory {
         self.restored = true;
     }
 
-    /// From here on the directory counts for nothing.
+    /// Retires the directory, so that it no longer represents its node.
     pub fn retire(&mut self) {
         if self.gone.is_none() {
             let mut logs = self.durable_shards.clone();
@@ -325,7 +330,7 @@ impl Directory {
         }
     }
 
-    /// Whether an entry is, or was when the directory ended, durable here.
+    /// Whether an entry is durable here, or was when the directory was retired or the log dropped.
     #[must_use]
     pub fn has_held(&self, log: LogId, index: Index, term: Term) -> bool {
         let held = match &self.gone {
@@ -336,7 +341,7 @@ impl Directory {
         held.into_iter().chain(dropped).any(|held| held.covers(index, term))
     }
 
-    /// The last start of `peer` that is durably remembered here.
+    /// The last incarnation of `peer` that is durably recorded here.
     #[must_use]
     pub fn remembers(&self, peer: NodeId) -> Option<Start> {
         self.durable.peer_starts.get(&peer).copied()
@@ -347,7 +352,7 @@ impl Directory {
         self.engines.entry(log).or_default()
     }
 
-    /// Whether the live copy of a shard is whole; `None` if none was ever named.
+    /// Whether the live copy of a shard is intact, or `None` if no live copy was ever recorded.
     #[must_use]
     pub fn has_sound_copy(&self, log: LogId) -> Option<bool> {
         let live = self.durable.logs.get(&log)?.copy?;
@@ -372,7 +377,7 @@ fn shards_of(recovered: &Recovered) -> BTreeMap<LogId, Shadow> {
     logs.map(|log| (*log, Shadow::of(recovered, *log))).collect()
 }
 
-/// Applies an operation to the log that it is about; all know the cluster.
+/// Applies an operation to the log that it targets. An identity change applies to all logs.
 fn apply(
     configuration: &mut Shadow,
     shards: &mut BTreeMap<LogId, Shadow>,
@@ -394,13 +399,13 @@ fn apply(
     shards.entry(log).or_insert_with(|| Shadow::empty(log, cluster)).apply(op)
 }
 
-/// Applies an operation as [`Recovered::apply`] does, at the cost of what it changes: the logs of
-/// shards become long.
+/// Equivalent to [`Recovered::apply`], but in time proportional to the change, because shard logs
+/// grow long.
 fn keep(durable: &mut Recovered, op: &StorageOp) {
     match op {
         StorageOp::Append { log, entries } => {
             let held = &mut durable.logs.entry(*log).or_default().entries;
-            // Nearly always they follow; to search a long log is to wait for memory.
+            // Entries nearly always extend the log, so skip the search and its cache misses.
             if let Some(first) = entries.first()
                 && held.last().is_some_and(|last| last.index >= first.index)
             {
@@ -441,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_keeps_a_prefix_of_operations_not_only_of_batches() {
+    fn crash_keeps_a_prefix_of_operations_even_within_a_batch() {
         for survive in 0..=3 {
             let mut directory = directory();
             directory.crash(survive);
@@ -452,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_what_the_operations_mean() {
+    fn in_place_apply_matches_core() {
         let log = LogId(3);
         let entry = |index| quorate_core::raft::Entry {
             index: Index(index),
@@ -489,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_reported_durable_survives_every_crash() {
+    fn synced_batch_survives_a_crash() {
         let mut directory = directory();
         assert_eq!(directory.sync(), Some((PersistId(1), Vec::new())));
         directory.crash(0);

@@ -1,4 +1,4 @@
-//! Simulated disks: what is durable, what is on its way, and what a crash leaves of it.
+//! Simulated disks, which model durable state, pending writes and the effects of crashes.
 
 mod copies;
 mod directory;
@@ -10,52 +10,51 @@ pub use shadow::{Change, Shadow, Stub};
 
 use quorate_core::{Index, LogId, NodeId, Term};
 
-/// All directories that ever were in this world.
+/// All data directories ever created in a run.
 #[derive(Debug, Default)]
 pub struct Disks {
     dirs: Vec<Directory>,
 }
 
 impl Disks {
-    /// Makes a directory.
+    /// Adds a directory and returns its id.
     pub fn add(&mut self, directory: Directory) -> DirId {
         self.dirs.push(directory);
         DirId(self.dirs.len() - 1)
     }
 
-    /// One of them.
+    /// The directory with this id.
     #[must_use]
     pub fn get(&self, id: DirId) -> &Directory {
         &self.dirs[id.0]
     }
 
-    /// One of them, to be changed.
+    /// The directory with this id, mutably.
     pub fn get_mut(&mut self, id: DirId) -> &mut Directory {
         &mut self.dirs[id.0]
     }
 
-    /// The one directory that speaks for `node`: neither wiped, nor an old copy, nor superseded by
-    /// a copy that was started in its place.
+    /// The directory that currently represents `node`, that is, the one that is not retired.
     #[must_use]
     pub fn of(&self, node: NodeId) -> Option<&Directory> {
         self.dirs.iter().rev().find(|d| d.node == node && d.gone.is_none())
     }
 
-    /// All of them.
+    /// All directories with their ids.
     pub fn iter(&self) -> impl Iterator<Item = (DirId, &Directory)> {
         self.dirs.iter().enumerate().map(|(index, dir)| (DirId(index), dir))
     }
 
-    /// Whether more than one directory bears this id, or an old copy of it came back: then any
-    /// of them may be sent away as stale.
+    /// Whether the node's directory was cloned or rolled back. In that case any directory with this
+    /// node id may be rejected as stale.
     #[must_use]
     pub fn is_ambiguous(&self, node: NodeId) -> bool {
         let mut bearers = self.dirs.iter().filter(|d| d.node == node);
         bearers.clone().count() > 1 || bearers.any(|d| d.restored)
     }
 
-    /// Whether `node` holds the entry durably, or held it when its directory ended for good: then
-    /// it keeps its promise by never voting again.
+    /// Whether `node` has the entry on disk, or had it when its directory was retired. The latter
+    /// is safe because a retired directory never votes again.
     #[must_use]
     pub fn holds(&self, node: NodeId, log: LogId, index: Index, term: Term) -> bool {
         self.bearers(node).any(|dir| dir.has_held(log, index, term))

@@ -1,4 +1,4 @@
-//! A log of a directory in short: what the checks need at every event.
+//! A compact mirror of a log on disk, cheap enough for the checks to consult at every event.
 
 use std::sync::Arc;
 
@@ -8,19 +8,19 @@ use quorate_core::{ClusterId, HardState, Index, LogId, Recovered, StorageOp, Ter
 
 use crate::hash::{mix, mix_bytes};
 
-/// An entry in short.
+/// The term and payload hash of an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Stub {
-    /// Its term.
+    /// The entry's term.
     pub term: Term,
-    /// Whether it carries content.
+    /// Whether the entry carries content.
     pub data: bool,
-    /// The hash of what it carries.
+    /// The hash of the payload.
     pub hash: u64,
 }
 
 impl Stub {
-    /// Of an entry.
+    /// Summarizes an entry.
     #[must_use]
     pub fn of(entry: &Entry) -> Self {
         let hash = match &entry.payload {
@@ -32,7 +32,7 @@ impl Stub {
     }
 }
 
-/// Whether copies come to stand at an entry of a shard's log.
+/// Whether a shard log entry advances the position of the copies that apply it.
 fn has_content(entry: &Entry) -> bool {
     match &entry.payload {
         Payload::Data(data) => !is_mark(data),
@@ -57,49 +57,49 @@ fn hash_membership(membership: &Membership) -> u64 {
     hash
 }
 
-/// What an operation did to the log.
+/// The destructive effects of a storage operation on a log.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct Change {
-    /// Entries that were there before were dropped from this index on.
+    /// The index from which existing entries were removed, if any were.
     pub truncated: Option<Index>,
-    /// A membership was among them.
+    /// Whether a membership entry was removed.
     pub reverted: bool,
 }
 
-/// A log of a directory in short. Unlike the log itself it remembers entries that were compacted
-/// away, so that they can still be compared.
+/// A compact mirror of a log. Unlike the real log, it keeps summaries of compacted entries so that
+/// they can still be compared.
 #[derive(Clone, Debug)]
 pub struct Shadow {
-    /// Which log.
+    /// The log's id.
     pub log: LogId,
-    /// Term, vote, commit.
+    /// The term, vote and commit index.
     pub hard: HardState,
     /// The cluster the directory belongs to.
     pub cluster: Option<ClusterId>,
-    /// The last entry that the snapshot contains.
+    /// The last index covered by the snapshot.
     pub base: Index,
-    /// Its term.
+    /// The term of the last entry covered by the snapshot.
     pub base_term: Term,
-    /// The index of the first stub.
+    /// The index of the first summarized entry.
     first: Index,
     stubs: Vec<Stub>,
     /// Memberships of the snapshot and of the entries, oldest first.
     memberships: Vec<(Index, Arc<Membership>)>,
     /// The membership in force before the first change since [`Shadow::forget_previous`].
     previous: Option<Option<Arc<Membership>>>,
-    /// Entries, and a hard state, that a founding left which was never finished: the node must
-    /// replace both before it belongs to a cluster.
+    /// Whether entries and a hard state, respectively, are left over from an interrupted bootstrap.
+    /// The node must replace both before it joins a cluster.
     leftover: (bool, bool),
-    /// Where the log began when whoever keeps it was started, or took it from another: what governed
-    /// entries before that he does not know.
+    /// The log's base when the process started or last installed a snapshot. The node does not know
+    /// the memberships of earlier entries.
     begun: Index,
 }
 
-/// How many memberships behind which its log is cut a node remembers.
+/// The number of memberships that a node remembers from the compacted part of its log.
 const REMEMBERED: usize = 16;
 
 impl Shadow {
-    /// A log that holds nothing.
+    /// Creates an empty log.
     #[must_use]
     pub fn empty(log: LogId, cluster: Option<ClusterId>) -> Self {
         Self {
@@ -117,7 +117,7 @@ impl Shadow {
         }
     }
 
-    /// Of what a restart finds in `log`.
+    /// Creates the mirror of `log` in a recovered state.
     #[must_use]
     pub fn of(recovered: &Recovered, log: LogId) -> Self {
         let mut shadow = Self::empty(log, recovered.identity.cluster);
@@ -146,14 +146,14 @@ impl Shadow {
         self.stubs.last().map_or(self.base_term, |stub| stub.term)
     }
 
-    /// The entry at `index`, as far as it was ever seen here.
+    /// The summary of the entry at `index`, even if it has been compacted.
     #[must_use]
     pub fn stub(&self, index: Index) -> Option<Stub> {
         let place = index.0.checked_sub(self.first.0)?;
         self.stubs.get(usize::try_from(place).ok()?).copied()
     }
 
-    /// The term of the entry at `index`; of entry 0 it is 0.
+    /// The term of the entry at `index`. Index 0 has term 0.
     #[must_use]
     pub fn term_at(&self, index: Index) -> Option<Term> {
         if index == self.base {
@@ -170,7 +170,7 @@ impl Shadow {
         Some(Index(self.first.0 + place as u64))
     }
 
-    /// Whether the log holds this entry, as itself or within its snapshot.
+    /// Whether the log or its snapshot contains this entry.
     #[must_use]
     pub fn covers(&self, index: Index, term: Term) -> bool {
         match self.stub(index) {
@@ -197,8 +197,8 @@ impl Shadow {
         self.memberships.iter().rev().find(|(at, _)| *at <= index).map(|(_, m)| m)
     }
 
-    /// From where on whoever keeps the log knows what governs an entry. What governed one before is
-    /// not known to him any more, and he goes by what governs this place.
+    /// The first index for which the node still knows the membership. For earlier entries it uses
+    /// the membership at this index.
     #[must_use]
     pub fn remembered_from(&self) -> Index {
         let cut = self.memberships.iter().filter(|(at, _)| *at > self.begun && *at <= self.base);
@@ -213,8 +213,7 @@ impl Shadow {
         changes[changes.len().saturating_sub(REMEMBERED)]
     }
 
-    /// The membership in force before the first change since [`Shadow::forget_previous`], if there
-    /// was one.
+    /// The membership that was in force when [`Shadow::forget_previous`] was last called.
     #[must_use]
     pub fn previous_membership(&self) -> Option<&Arc<Membership>> {
         match &self.previous {
@@ -223,7 +222,7 @@ impl Shadow {
         }
     }
 
-    /// A process starts on this log.
+    /// Records that a process starts on this log.
     pub fn begin_run(&mut self) {
         self.begun = self.base;
         if self.cluster.is_none() {
@@ -232,13 +231,13 @@ impl Shadow {
         }
     }
 
-    /// Whether something is left of a founding that was never finished.
+    /// Whether state from an interrupted bootstrap remains.
     #[must_use]
     pub fn has_leftover(&self) -> bool {
         self.leftover != (false, false)
     }
 
-    /// A new event begins.
+    /// Starts a new event by forgetting the previous membership.
     pub fn forget_previous(&mut self) {
         self.previous = None;
     }
@@ -309,7 +308,8 @@ impl Shadow {
         self.base_term = term;
         let agrees = self.stub(index).is_some_and(|stub| stub.term == term);
         if !agrees {
-            // What lay before it is of another past, and there must be no gap behind it.
+            // Entries up to the snapshot are from a divergent history. Drop them, leaving no gap
+            // after the snapshot.
             let later = index.0.saturating_sub(self.first.0).saturating_add(1);
             let later = usize::try_from(later).unwrap_or(usize::MAX).min(self.stubs.len());
             self.stubs.drain(..later);
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn an_append_replaces_what_follows_and_reverts_its_membership() {
+    fn append_truncates_the_suffix_and_reverts_its_membership() {
         let mut log = fresh();
         let mut second = entry(2, 1);
         second.payload = Payload::Membership(membership(2));
@@ -364,12 +364,12 @@ mod tests {
         let change = log.apply(&StorageOp::Append { log: LOG, entries: vec![entry(2, 2)] });
         assert_eq!(change, Change { truncated: Some(Index(2)), reverted: true });
         assert_eq!((log.last_index(), log.last_term()), (Index(2), Term(2)));
-        assert_eq!(**log.membership().expect("the first is left"), membership(1));
+        assert_eq!(**log.membership().expect("the first membership remains"), membership(1));
         assert_eq!(**log.previous_membership().expect("remembered"), membership(2));
     }
 
     #[test]
-    fn a_compacted_log_still_covers_and_compares_what_it_held() {
+    fn compacted_entries_can_still_be_compared() {
         let mut log = fresh();
         log.apply(&StorageOp::Append { log: LOG, entries: (1..=5).map(|i| entry(i, 1)).collect() });
         let snapshot = Snapshot {
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn an_installed_snapshot_leaves_nothing_of_another_past() {
+    fn installed_snapshot_discards_divergent_entries() {
         let mut log = fresh();
         log.apply(&StorageOp::Append { log: LOG, entries: (1..=5).map(|i| entry(i, 1)).collect() });
         let snapshot = Snapshot {
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_keeps_a_log_remembers_the_last_sixteen_memberships_behind_the_cut() {
+    fn node_remembers_the_last_sixteen_compacted_memberships() {
         let mut log = fresh();
         let changed = |i: u64| {
             let payload = Payload::Membership(membership(u128::from(i)));
@@ -416,14 +416,22 @@ mod tests {
             let snapshot = Snapshot { index, term, membership, data: Default::default() };
             StorageOp::Snapshot { log: LOG, snapshot, reset: false }
         };
-        assert_eq!(log.remembered_from(), Index::ZERO, "nothing is cut");
+        assert_eq!(log.remembered_from(), Index::ZERO, "nothing is compacted");
         log.apply(&cut(31, 15));
-        assert_eq!(log.remembered_from(), Index::ZERO, "that of the empty log, and fifteen");
+        assert_eq!(
+            log.remembered_from(),
+            Index::ZERO,
+            "the initial membership and fifteen changes"
+        );
         log.apply(&cut(35, 17));
         assert_eq!(log.remembered_from(), Index(4));
         log.apply(&cut(40, 20));
         assert_eq!(log.remembered_from(), Index(10));
         log.begin_run();
-        assert_eq!(log.remembered_from(), Index(40), "a process that starts knows the snapshot's");
+        assert_eq!(
+            log.remembered_from(),
+            Index(40),
+            "a restarted process knows only the snapshot's membership"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! What a healthy cluster looks like.
+//! Liveness conditions for a cluster that has a quorum.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use quorate_core::{ClusterId, NodeId};
 use super::{Assessment, Living, is_namesake};
 use crate::world::World;
 
-/// Looks at the members of a cluster that can decide.
+/// Checks that a cluster with a quorum is healthy.
 pub(super) fn check(
     world: &World,
     cluster: ClusterId,
@@ -22,11 +22,13 @@ pub(super) fn check(
     let leaders: Vec<&&Living<'_>> = members.iter().filter(|m| m.leads).collect();
     let [leader] = leaders.as_slice() else {
         let hosts: Vec<usize> = leaders.iter().map(|l| l.host).collect();
-        all.unnamed.push(format!("{cluster:?} has leaders {hosts:?}"));
+        all.unnamed.push(format!(
+            "{cluster:?} should have one leader, but has leaders on hosts {hosts:?}"
+        ));
         return;
     };
     let Some(document) = world.checks.known(cluster).and_then(|l| l.document()) else {
-        all.unnamed.push(format!("{cluster:?} has no document"));
+        all.unnamed.push(format!("{cluster:?} has no committed configuration"));
         return;
     };
     super::shards::check(world, cluster, document, members, all);
@@ -37,12 +39,13 @@ pub(super) fn check(
         all.tally.add("masters-away");
     }
     for member in members {
-        // Whoever was taken out votes on until those who are to decide without it can.
+        // A removed server keeps voting until the new voters can form a quorum without it.
         let needed = in_force.is_some_and(|m| m.is_voter(member.id));
         if held_up && needed && !document.servers.contains_key(&member.id) {
             continue;
         }
-        // Whoever lost its name while it was away is refused while the new holder lives.
+        // A server whose name was taken while it was away is refused as long as the new holder
+        // runs.
         if !document.servers.contains_key(&member.id) && is_namesake(member, class) {
             all.tally.add("duplicate-name");
             continue;
@@ -50,7 +53,10 @@ pub(super) fn check(
         if !document.servers.contains_key(&member.id) && all.needed.contains(&member.id) {
             if member.status.needed_by.is_empty() {
                 let host = member.host;
-                all.unnamed.push(format!("host {host} stays for a shard and does not say so"));
+                all.unnamed.push(format!(
+                    "host {host} is removed and still needed by a shard, but its status does not \
+                     report that"
+                ));
             }
             all.tally.add("removed-and-needed");
             continue;
@@ -67,8 +73,8 @@ pub(super) fn check(
     }
 }
 
-/// The membership cannot follow the document yet: the masters that are listed and not yet the only
-/// voters include too many who are away, so that they could not decide.
+/// Whether a pending membership change is blocked because more than half of the configured masters
+/// are down.
 fn is_held_up(
     document: &Configuration,
     membership: &Membership,
@@ -80,31 +86,32 @@ fn is_held_up(
     !follows && there * 2 < masters.len()
 }
 
-/// A member knows the coordinator and the document, and is listed in it.
+/// Checks that a member knows the coordinator and the latest configuration, and is listed in it.
 fn agrees(member: &Living<'_>, leader: NodeId, document: &Configuration, all: &mut Assessment) {
     let host = member.host;
     if member.status.coordinator != Some(leader) {
         let other = member.status.coordinator;
-        all.unnamed
-            .push(format!("host {host} takes {other:?} for the coordinator, not {leader:?}"));
+        all.unnamed.push(format!("host {host} reports coordinator {other:?}, expected {leader:?}"));
     }
     let version = member.status.configuration.as_ref().map(|held| held.version);
     if version != Some(document.version) {
         let due = document.version;
-        all.unnamed.push(format!("host {host} has version {version:?}, committed is {due}"));
+        all.unnamed
+            .push(format!("host {host} has configuration version {version:?}, expected {due}"));
     }
     if !document.servers.contains_key(&member.id) {
         all.unnamed.push(format!("host {host} {:?} is not in the configuration", member.id));
     }
     if member.status.joint {
-        all.unnamed.push(format!("host {host} sees a change of voters under way"));
+        all.unnamed.push(format!("host {host} still reports a joint membership"));
     }
     if member.status.no_quorum.is_some() {
-        all.unnamed.push(format!("host {host} sees no quorum where there is one"));
+        all.unnamed.push(format!("host {host} reports no quorum although there is one"));
     }
 }
 
-/// Who lives is `ONLINE`; who does not is `AWAY`, or gone if nobody waits for it.
+/// Checks that a running server is `ONLINE`, and that one that is down is `AWAY` or, if it is
+/// subject to automatic removal, removed.
 fn listed(
     document: &Configuration,
     id: NodeId,
@@ -112,26 +119,27 @@ fn listed(
     lives: bool,
     all: &mut Assessment,
 ) {
-    // The last master is never removed: nobody would be left to decide.
+    // The last master is never removed, because no voter would be left.
     let last = server.role == Role::Master && document.masters().count() == 1;
     let awaited = server.registration == Registration::Static
         || document.defaults.auto_remove == AutoRemove::Never
         || last;
     if !lives && !awaited && server.status == ServerStatus::Away && !document.may_go(id) {
-        // What it holds, nobody else may have; whether the others' copies are whole is looked at by itself.
+        // The server may hold the only copy of some data. The other copies are checked separately.
         all.tally.add("last-copy-away");
         return;
     }
     let problem = match (lives, server.status) {
-        (true, ServerStatus::Away) => "is there, but AWAY",
-        (false, ServerStatus::Online) => "is not there, but ONLINE",
-        (false, ServerStatus::Away) if !awaited => "is not there, dynamic, and still listed",
+        (true, ServerStatus::Away) => "is running but AWAY",
+        (false, ServerStatus::Online) => "is down but ONLINE",
+        (false, ServerStatus::Away) if !awaited => "is down and dynamic but was not removed",
         _ => return,
     };
     all.unnamed.push(format!("server {id:?} '{}' {problem}", server.name));
 }
 
-/// The membership implements the document: voters are the masters, learners the others.
+/// Checks that the Raft membership matches the configuration: masters are voters and replicas are
+/// learners.
 fn follows(
     document: &Configuration,
     membership: &Membership,
@@ -139,22 +147,22 @@ fn follows(
     all: &mut Assessment,
 ) {
     if membership.is_joint() {
-        all.unnamed.push("a change of voters is under way".to_owned());
+        all.unnamed.push("a membership change is still in progress".to_owned());
     }
     let voters = &membership.incoming.voters;
     for (id, server) in &document.servers {
         let votes = voters.contains(id);
-        // A master that died before it had caught up cannot be promoted.
+        // A master that crashed before catching up cannot be promoted.
         let problem = match server.role {
-            Role::Master if !votes && living.contains(id) => "is a master and does not vote",
-            Role::Replica if votes => "is a replica and votes",
-            _ if !membership.contains(*id) => "does not receive the log",
+            Role::Master if !votes && living.contains(id) => "is a master but not a voter",
+            Role::Replica if votes => "is a replica but is a voter",
+            _ if !membership.contains(*id) => "is not in the Raft membership",
             _ => continue,
         };
         all.unnamed.push(format!("server {id:?} '{}' {problem}", server.name));
     }
-    // Whose name was taken over stays until its successor has been promoted, which takes that it
-    // is there.
+    // A replaced server stays a member until its successor is promoted, which requires the
+    // successor to be running.
     let replaced = |id: &NodeId| {
         let successor = document.servers.iter().find(|(_, server)| server.replaces == Some(*id));
         successor.is_some_and(|(successor, _)| !living.contains(successor))
@@ -162,10 +170,10 @@ fn follows(
     let strangers = membership.members();
     let strangers = strangers.iter().filter(|id| !document.servers.contains_key(id));
     for id in strangers.filter(|id| !replaced(id)) {
-        all.unnamed.push(format!("{id:?} takes part in the log, but is no server"));
+        all.unnamed.push(format!("{id:?} is in the Raft membership but not in the configuration"));
     }
     if membership.incoming.tie_breaker.is_none_or(|id| !living.contains(&id)) {
         let holder = membership.incoming.tie_breaker;
-        all.unnamed.push(format!("the tie-breaker {holder:?} is not there"));
+        all.unnamed.push(format!("the tie-breaker {holder:?} is not running"));
     }
 }

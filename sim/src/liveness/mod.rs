@@ -1,9 +1,9 @@
-//! Once faults stop, everything converges, or there is a reason that has a name.
+//! Liveness checks: once faults stop, the nodes must converge unless a known reason prevents it.
 //!
-//! The nodes that could talk to each other (same group, password and encryption settings) must
-//! become one cluster: one coordinator, one configuration that lists exactly who belongs, voters
-//! that are its masters, nothing half done. What cannot be is judged from the disks, not from what
-//! the nodes say of themselves.
+//! Nodes that can talk to each other (same group, password and encryption settings) must form one
+//! cluster with one coordinator, a configuration that lists exactly its members, the masters as
+//! voters, and no change left in progress. Whether convergence is impossible is decided from the
+//! disks, not from the status that nodes report.
 
 mod health;
 pub(crate) mod quorate;
@@ -20,7 +20,7 @@ use crate::hash::mix;
 use crate::plan::Credentials;
 use crate::world::{Probe, World};
 
-/// Named reasons, and how many nodes each holds back.
+/// Known, acceptable reasons for a degraded final state, with the number of occurrences of each.
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
     reasons: BTreeMap<String, u32>,
@@ -31,31 +31,32 @@ impl Tally {
         *self.reasons.entry(reason.to_owned()).or_insert(0) += 1;
     }
 
-    /// By name.
+    /// The number of occurrences by reason name.
     #[must_use]
     pub fn into_reasons(self) -> BTreeMap<String, u32> {
         self.reasons
     }
 }
 
-/// What the world looks like.
+/// The result of checking all liveness conditions at one moment.
 #[derive(Debug, Default)]
 pub struct Assessment {
-    /// What is wrong without a good reason.
+    /// Unmet conditions that no known reason explains.
     pub unnamed: Vec<String>,
-    /// Good reasons.
+    /// Known reasons for a degraded state.
     pub tally: Tally,
-    /// What is still wrong once all have taken a write, without a good reason.
+    /// Unmet conditions that count only after the probe writes have completed.
     pub after_writes: Vec<String>,
-    /// Who must take a write, into which shard.
+    /// The probe writes that must succeed.
     pub probes: Vec<Probe>,
-    /// Who is in no configuration any more and is still needed: some shard could not decide without it.
+    /// Removed servers that a shard still needs for its quorum.
     pub(crate) needed: BTreeSet<NodeId>,
-    /// Stands for who leads and what is in force: a world that has settled keeps it.
+    /// A hash of the leaders, terms and configuration versions. It stays constant once the run has
+    /// converged.
     pub hash: u64,
 }
 
-/// A node that runs.
+/// A running node with its status and data directory.
 #[derive(Debug)]
 pub(crate) struct Living<'a> {
     pub(crate) host: usize,
@@ -65,7 +66,7 @@ pub(crate) struct Living<'a> {
     pub(crate) directory: &'a Directory,
 }
 
-/// Looks at the whole world.
+/// Checks all liveness conditions.
 #[must_use]
 pub fn assess(world: &World) -> Assessment {
     let mut all = Assessment::default();
@@ -89,15 +90,15 @@ pub fn assess(world: &World) -> Assessment {
         }
     }
     if classes.len() > 1 {
-        all.tally.add("unlike-credentials");
+        all.tally.add("different-credentials");
     }
     let strangers = classes.len() > 1;
     for living in classes.into_values() {
         let (stale, living): (Vec<_>, Vec<_>) =
             living.into_iter().partition(|l| l.directory.gone.is_some());
-        // One that nobody has found out passes for a member: whoever looks for a cluster waits for
-        // its cluster, and founds none beside it. It hides the one whose copy it is from whoever met
-        // it first.
+        // A stale node that has not been detected looks like a member, so nodes without a cluster
+        // wait for its cluster instead of bootstrapping. It also masks the node it was cloned from
+        // for peers that met the stale one first.
         let hides = |old: &Living<'_>| living.iter().any(|l| l.leads && l.id == old.id);
         let alone = living.iter().all(|l| l.status.cluster.is_none());
         let awaits_old =
@@ -108,27 +109,30 @@ pub fn assess(world: &World) -> Assessment {
     all
 }
 
-/// Nodes on old copies of disks: every peer that they meet sends them away. Two copies of one
-/// directory cannot tell each other from themselves.
+/// Checks that nodes on stale directories are rejected by the peers able to detect them. Two nodes
+/// with the same id cannot detect each other.
 fn old_copies(stale: Vec<Living<'_>>, living: &[Living<'_>], all: &mut Assessment) {
     for old in stale {
         let knows = &old.directory.durable.identity;
         let peer = |l: &Living<'_>| {
             let remembered = l.directory.remembers(old.id);
-            // One that waits for the others of its cluster does not go to those of another.
+            // A node that is waiting for its own cluster's quorum does not contact other clusters.
             let waits = old.status.cluster.is_some() && old.status.no_quorum.is_some();
             let meets = !waits || old.status.cluster == l.status.cluster;
             meets && l.id != old.id && remembered.is_some_and(|start| !knows.knows_start(start))
         };
         if living.iter().any(peer) {
-            all.unnamed.push(format!("host {} runs on an old disk and nobody minds", old.host));
+            all.unnamed.push(format!(
+                "host {} runs on a stale directory and no peer has rejected it",
+                old.host
+            ));
         } else {
-            all.tally.add("stale-unfound");
+            all.tally.add("stale-disk-undetected");
         }
     }
 }
 
-/// The nodes that could all talk to each other.
+/// Checks a group of nodes that share credentials and can therefore talk to each other.
 fn class(
     world: &World,
     living: &[Living<'_>],
@@ -152,11 +156,11 @@ fn class(
                 _ => all.tally.add("quorum-lost"),
             }
         }
-        // One that was let in and has received nothing yet knows of no voters.
+        // A node that was admitted but has received no entries does not know the voters yet.
         let knows = |m: &&&Living<'_>| m.directory.written_log.membership().is_some();
         let silent = members.iter().filter(knows).all(|m| m.status.no_quorum.is_none());
         if ended.is_none() && silent && members.iter().any(|m| knows(&m)) {
-            all.unnamed.push(format!("{cluster:?} has no quorum and nobody says so"));
+            all.unnamed.push(format!("{cluster:?} has no quorum, but no member reports that"));
         }
     }
     if alive.len() > 1 {
@@ -167,13 +171,13 @@ fn class(
         health::check(world, *cluster, &members, living, all);
     }
     for seeker in living.iter().filter(|l| l.status.cluster.is_none()) {
-        // Who is refused by all others goes on trying, and does not found a cluster of its own.
+        // A node that all others refuse keeps retrying and does not bootstrap its own cluster.
         if strangers && clusters.is_empty() && !seeker.status.refused.is_empty() {
             all.tally.add("wrong-password");
             continue;
         }
         if awaits_old {
-            all.tally.add("stale-unfound");
+            all.tally.add("stale-disk-undetected");
             continue;
         }
         homeless(seeker, living, !lost.is_empty() && alive.is_empty(), all);
@@ -185,8 +189,8 @@ fn class(
     }
 }
 
-/// A member that is left of a cluster which has dissolved: it follows as soon as anyone can tell it,
-/// unless it might hold databases.
+/// Checks a leftover member of a dissolved cluster. It must join the new cluster as soon as it can
+/// learn of the dissolution, unless it might hold databases.
 fn straggler(
     world: &World,
     member: &Living<'_>,
@@ -195,14 +199,14 @@ fn straggler(
     all: &mut Assessment,
 ) {
     let Some(cluster) = member.status.cluster else { return };
-    // Nobody of it has ever joined another cluster: that it has dissolved is known to no one.
+    // If no former member has joined another cluster, no running node knows of the dissolution.
     let told = alive.iter().any(|other| {
         let document = world.checks.known(*other).and_then(|l| l.document());
         document.is_some_and(|held| held.absorbed.get(&cluster) == Some(&Absorption::Done))
     });
     let holds = member.status.configuration.as_ref().is_some_and(|held| !held.databases.is_empty());
     if !told {
-        all.tally.add("dissolved-unheard");
+        all.tally.add("dissolution-unknown");
     } else if holds {
         all.tally.add("keeps-its-databases");
     } else {
@@ -213,25 +217,28 @@ fn straggler(
     }
 }
 
-/// A node without a cluster: there must be a reason.
+/// Checks that there is a known reason why a node belongs to no cluster.
 fn homeless(seeker: &Living<'_>, living: &[Living<'_>], all_lost: bool, all: &mut Assessment) {
     let brings = seeker.directory.durable.identity.brings.is_some();
     let unknown = matches!(seeker.status.join_refused, Some(Rejection::NotReserved { .. }));
     if is_namesake(seeker, living) {
         all.tally.add("duplicate-name");
     } else if brings && (unknown || living.iter().all(|l| l.status.cluster.is_none())) {
-        // Nobody is left who keeps the names for it: an operator has to say what it is to be.
-        all.tally.add("brings-to-nobody");
+        // No cluster has reserved the database names for this import. An operator has to resolve
+        // it.
+        all.tally.add("import-target-gone");
     } else if all_lost {
         all.tally.add("quorum-lost");
     } else {
         let (state, refused) = (seeker.status.state, &seeker.status.join_refused);
         let host = seeker.host;
-        all.unnamed.push(format!("host {host} is in no cluster: {state}, refused {refused:?}"));
+        all.unnamed.push(format!(
+            "host {host} is in no cluster: state {state}, join rejection {refused:?}"
+        ));
     }
 }
 
-/// Whether a node is kept out because another bears its name, and it says so.
+/// Whether a node reports that it was refused because another running node has its name.
 pub(crate) fn is_namesake(seeker: &Living<'_>, living: &[Living<'_>]) -> bool {
     let refused = matches!(seeker.status.join_refused, Some(Rejection::DuplicateName { .. }));
     refused && living.iter().any(|l| l.id != seeker.id && l.status.name == seeker.status.name)

@@ -1,4 +1,4 @@
-//! Whether a cluster can still decide, judged from the disks.
+//! Determines from the disks whether a cluster can still elect a leader.
 
 use quorate_core::{ClusterId, NodeId};
 
@@ -7,15 +7,15 @@ use crate::checks::quorum::is_enough;
 use crate::disk::Shadow;
 use crate::world::World;
 
-/// Whether any of those who live could be elected by those who live, under the membership that is
-/// in force in its own log: everyone whose log is not ahead of its own can vote for it.
+/// Whether the running members can elect a leader of the configuration log.
 pub(super) fn can_decide(members: &[&Living<'_>]) -> bool {
     let logs: Vec<(NodeId, &Shadow)> =
         members.iter().map(|m| (m.id, &m.directory.written_log)).collect();
     can_elect(&logs)
 }
 
-/// Whether one of these could be elected by these.
+/// Whether any of these nodes can win an election under the membership in its own log, with the
+/// votes of those whose logs are not more up to date.
 pub(crate) fn can_elect(logs: &[(NodeId, &Shadow)]) -> bool {
     logs.iter().any(|(candidate, log)| {
         let Some(membership) = log.membership() else { return false };

@@ -1,4 +1,5 @@
-//! What the shards of a healthy cluster look like: led, whole, equal, and served by who holds them.
+//! Liveness conditions for shards: each has one leader, and all its copies are intact, identical
+//! and `ONLINE`.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,7 @@ use super::{Assessment, Living};
 use crate::disk::Shadow;
 use crate::world::World;
 
-/// Looks at all shards of a cluster that can decide.
+/// Checks all shards of a cluster that has a quorum.
 pub(super) fn check(
     world: &World,
     cluster: ClusterId,
@@ -22,7 +23,8 @@ pub(super) fn check(
     if world.plan.databases.is_none() {
         return;
     }
-    // Whoever was taken out and still votes has a vote in the logs of shards, too.
+    // `members` includes removed servers that are still running, because they may still vote in
+    // shards.
     for shard in document.shards() {
         Look { world, cluster, shard, members }.check(all);
     }
@@ -59,19 +61,23 @@ impl Look<'_> {
             self.members.iter().filter_map(|m| Some((m.id, self.shadow(m)?))).collect();
         if !can_elect(&logs) {
             if self.needs(&logs, "left") {
-                all.unnamed.push(format!("{} needs a server that was let go", self.name()));
+                all.unnamed.push(format!(
+                    "{} has no quorum without a server that was allowed to leave",
+                    self.name()
+                ));
             }
             if self.needs(&logs, "removed") {
-                // By an operator, and nobody has led it meanwhile: it is not waited for without end.
+                // An operator removed the server while the shard had no leader. The removal does
+                // not wait forever.
                 all.tally.add("shard-quorum-removed");
             }
             all.tally.add(if logs.is_empty() { "shard-holders-away" } else { "shard-quorum-lost" });
             self.says_so(all);
             return;
         }
-        // Whoever was refused, for its name is another's by now, learns of no shard that was made since
-        // it was last let in, though it holds its log. Its operator is told to start it under another
-        // name.
+        // A server that is refused because its name was taken holds the log but never learns of
+        // shards created since it was last admitted. Its operator is asked to restart it under
+        // another name.
         let learns = |member: &&&Living<'_>| {
             let known = member.status.configuration.as_ref().map(|held| held.version);
             self.shard.document.servers.contains_key(&member.id)
@@ -91,7 +97,10 @@ impl Look<'_> {
         let leaders: Vec<&&Living<'_>> = self.members.iter().filter(leads).collect();
         let [leader] = leaders.as_slice() else {
             let hosts: Vec<usize> = leaders.iter().map(|l| l.host).collect();
-            all.unnamed.push(format!("{} has leaders {hosts:?}", self.name()));
+            all.unnamed.push(format!(
+                "{} should have one leader, but has leaders on hosts {hosts:?}",
+                self.name()
+            ));
             return;
         };
         let Some(log) = self.shadow(leader) else { return };
@@ -100,11 +109,11 @@ impl Look<'_> {
         if (damaged || self.sound_one_ended())
             && self.members.iter().all(|member| self.holds_nothing_sound(member, log))
         {
-            // There is nothing that could be given: all who had it sound were given up by hand, were
-            // taken out, or left, before anybody had read the damaged file, or could have another.
+            // No donor is left. All servers with an intact copy were abandoned, removed or left
+            // before the corruption was detected or repaired.
             let ledger = self.world.checks.shard(self.cluster, self.log());
             let recovered = ledger.is_some_and(|ledger| ledger.base() > quorate_core::Index::ZERO);
-            let names = ["shard-sound-copies-gone", "recovered-without-content"];
+            let names = ["shard-intact-copies-gone", "recovered-without-content"];
             all.tally.add(names[usize::from(recovered)]);
             return;
         }
@@ -121,7 +130,8 @@ impl Look<'_> {
             let listed = self.shard.document.servers.contains_key(&leader.id);
             let held = leader.status.configuration.as_ref().map(|held| held.version);
             all.unnamed.push(format!(
-                "{} is led by host {} {:?}, listed {listed}, {}, which knows version {held:?}",
+                "the leader of {} is host {} {:?} (in the configuration: {listed}, state {}, \
+                 configuration version {held:?})",
                 self.name(),
                 leader.host,
                 leader.id,
@@ -130,8 +140,9 @@ impl Look<'_> {
         }
     }
 
-    /// Whether it could decide if those were there who ended in this way and are listed no more. Who left
-    /// others behind in good order was let go only when all logs could do without it.
+    /// Whether the shard would have a quorum with the unlisted servers that stopped for the reason
+    /// `ended`. That must not hold for a graceful leave, which completes only when no log needs the
+    /// server.
     fn needs(&self, logs: &[(NodeId, &Shadow)], ended: &str) -> bool {
         let left = self.world.hosts.iter().filter(|host| host.ended == Some(ended));
         let held = left.filter_map(|host| {
@@ -146,15 +157,16 @@ impl Look<'_> {
         with.len() > logs.len() && can_elect(&with)
     }
 
-    /// Whether somebody who is gone for good had a sound copy.
+    /// Whether a permanently stopped server had an intact copy.
     fn sound_one_ended(&self) -> bool {
         let ended = self.world.hosts.iter().filter(|host| host.ended.is_some());
         let mut held = ended.filter_map(|host| Some(self.world.disks.get(host.dir?)));
         held.any(|directory| directory.has_sound_copy(self.log()) == Some(true))
     }
 
-    /// Whether its copy is damaged, or has never come to hold what the leader's log does not give any more;
-    /// one that is out of that log does not hear of it.
+    /// Whether a member's copy is corrupt, missing, or behind the leader's compacted log. The last
+    /// case is checked directly, because a node outside the membership is not told that it needs a
+    /// full sync.
     fn holds_nothing_sound(&self, member: &Living<'_>, leader: &Shadow) -> bool {
         let node = self.world.hosts[member.host].node.as_ref();
         let held = node.and_then(|node| node.shard(self.log()));
@@ -163,19 +175,20 @@ impl Look<'_> {
         !self.is_whole(member) || lacks
     }
 
-    /// Nobody says that a shard without a quorum has a leader.
+    /// Checks that no node acts as established leader of a shard that has no quorum.
     fn says_so(&self, all: &mut Assessment) {
         for member in self.members {
             let node = self.world.hosts[member.host].node.as_ref();
             let shard = node.and_then(|node| node.shard(self.log()));
             if shard.is_some_and(|shard| shard.log().is_settled_leader()) {
                 let host = member.host;
-                all.unnamed.push(format!("host {host} leads {} without a quorum", self.name()));
+                all.unnamed
+                    .push(format!("host {host} is leader of {} without a quorum", self.name()));
             }
         }
     }
 
-    /// A copy is `ONLINE`, and holds what every copy holds, or there is a reason.
+    /// Checks that a copy is `ONLINE` and up to date, unless a known reason prevents it.
     fn copy(&self, member: &Living<'_>, leader: &Shadow, takes_writes: bool, all: &mut Assessment) {
         let Some(status) = self.shard.shard.copies.get(&member.id) else { return };
         let host = member.host;
@@ -184,11 +197,11 @@ impl Look<'_> {
             return;
         }
         if !self.is_whole(member) {
-            // Whoever does not read it does not find out.
+            // Corruption is detected only when the file is accessed.
             if takes_writes {
-                all.after_writes.push(format!("host {host} has a damaged copy of {}", self.name()));
+                all.after_writes.push(format!("host {host} has a corrupt copy of {}", self.name()));
             } else {
-                all.tally.add("copy-rotten-unread");
+                all.tally.add("copy-corruption-undetected");
             }
         }
         if *status != CopyStatus::Online {
@@ -196,7 +209,8 @@ impl Look<'_> {
             let held = node.and_then(|node| node.shard(self.log()));
             let state = held.map(|held| (held.is_open(), held.lack(), held.applied()));
             all.unnamed.push(format!(
-                "the copy of {} at host {host} is {status}, in truth {state:?}; {:?}",
+                "the copy of {} on host {host} is {status}, expected ONLINE; local state \
+                 {state:?}, membership {:?}",
                 self.name(),
                 leader.membership()
             ));
@@ -208,31 +222,34 @@ impl Look<'_> {
         let at = held.map(|shard| shard.position());
         if at != content.map(|content| content.position()) {
             all.unnamed.push(format!(
-                "the copy of {} at host {host} stands at {at:?}, the others at {:?}",
+                "the copy of {} on host {host} is at {at:?}, expected {:?}",
                 self.name(),
                 content.map(|content| content.position())
             ));
         }
         if !leader.membership().is_some_and(|membership| membership.contains(member.id)) {
-            all.unnamed.push(format!("host {host} does not receive {}", self.name()));
+            all.unnamed
+                .push(format!("host {host} is not in the Raft membership of {}", self.name()));
         }
     }
 
-    /// The masters that are there and have copies vote, and nobody else who need not.
+    /// Checks that running masters with an `ONLINE` copy are voters, and that other servers vote
+    /// only while they are still needed.
     fn follows(&self, membership: &Membership, all: &mut Assessment) {
         if membership.is_joint() {
-            all.unnamed.push(format!("a change of the voters of {} is under way", self.name()));
+            all.unnamed
+                .push(format!("a membership change of {} is still in progress", self.name()));
         }
         let masters: BTreeSet<NodeId> = self.shard.masters().map(|(id, _)| id).collect();
         let living = |id: &NodeId| self.members.iter().find(|m| m.id == *id);
         for id in masters.difference(&membership.incoming.voters) {
             let status = self.shard.shard.copies.get(id);
             if living(id).is_some() && status == Some(&CopyStatus::Online) {
-                all.unnamed.push(format!("{id:?} is ONLINE and does not vote in {}", self.name()));
+                all.unnamed.push(format!("{id:?} is ONLINE but not a voter of {}", self.name()));
             }
         }
         let there = |id: &NodeId| living(id).is_some();
-        // One that is out of use comes to vote only when an operator ends that.
+        // An `OFFLINE` copy becomes a voter only after an operator brings it back.
         let offline = |id: NodeId| self.shard.shard.copies.get(&id) == Some(&CopyStatus::Offline);
         let may_vote = |id: &&NodeId| membership.incoming.voters.contains(id) || !offline(**id);
         let to_vote: Vec<&NodeId> = masters.iter().filter(may_vote).collect();
@@ -241,8 +258,8 @@ impl Look<'_> {
             let server = self.shard.document.servers.get(id);
             let replica =
                 server.is_some_and(|server| self.shard.database.role_of(server) == Role::Replica);
-            // Whose name was taken over votes until its successor can, which takes that it is there
-            // and has a whole copy.
+            // A replaced server votes until its successor can, which requires the successor to be
+            // running with a complete copy.
             let mut servers = self.shard.document.servers.iter();
             let awaited = servers.find(|(_, server)| server.replaces == Some(*id)).is_some_and(
                 |(successor, _)| {
@@ -256,12 +273,12 @@ impl Look<'_> {
             if awaited {
                 all.tally.add("successor-away");
             } else if held_up {
-                let names = ["shard-masters-away", "shard-masters-out-of-use"];
+                let names = ["shard-masters-away", "shard-masters-offline"];
                 all.tally.add(names[usize::from(to_vote.len() < masters.len())]);
             } else {
                 all.unnamed.push(format!(
-                    "{id:?}, listed {}, replica {replica}, votes in {} and has no place there: \
-                     places {:?}, {membership:?}",
+                    "{id:?} (in the configuration: {}, replica: {replica}) is a voter of {} but \
+                     not one of its masters: placement {:?}, {membership:?}",
                     server.is_some(),
                     self.name(),
                     self.shard.shard.places
@@ -270,7 +287,8 @@ impl Look<'_> {
         }
     }
 
-    /// Whether a write could be acknowledged, and by whom it must be taken.
+    /// Whether the shard can acknowledge writes. If so, schedules a probe write through every
+    /// member.
     fn takes_writes(&self, membership: &Membership, all: &mut Assessment) -> bool {
         let rule = self.shard.write_quorum();
         let living = |id: &&NodeId| self.members.iter().any(|m| m.id == **id);
@@ -310,7 +328,7 @@ impl Look<'_> {
             })
         };
         if owner.is_some_and(unfit) {
-            all.tally.add("owner-unfit");
+            all.tally.add("owner-ineligible");
             return false;
         }
         for member in self.members.iter().filter(|member| servers.contains_key(&member.id)) {

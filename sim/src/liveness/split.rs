@@ -1,4 +1,5 @@
-//! Several clusters that can decide: each pair of them must have a reason not to become one.
+//! Liveness conditions for split clusters: if several clusters have a quorum, there must be a known
+//! reason why they have not merged.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +9,7 @@ use quorate_core::configuration::{Absorption, Configuration};
 use super::{Assessment, Living};
 use crate::world::World;
 
-/// Why the clusters that can decide have not become one.
+/// Checks that known reasons explain why the clusters in `alive` have not merged.
 pub(super) fn check(
     world: &World,
     alive: &[ClusterId],
@@ -17,34 +18,34 @@ pub(super) fn check(
 ) {
     let document = |cluster: &ClusterId| world.checks.known(*cluster).and_then(|l| l.document());
     let documents: Vec<&Configuration> = alive.iter().filter_map(document).collect();
-    // One that has only names does not end before their holder has come, and that may never be: an
-    // operator has to drop them.
+    // A cluster that has only import reservations does not dissolve until the importing server
+    // arrives. If it never does, an operator has to drop them.
     let awaits = |held: &&Configuration| held.databases.is_empty() && !held.bringing.is_empty();
     let (awaiting, documents): (Vec<_>, Vec<_>) = documents.into_iter().partition(awaits);
     let holding = documents.iter().filter(|held| !held.databases.is_empty());
     let holding: BTreeSet<ClusterId> = holding.map(|held| held.cluster).collect();
-    // An old copy of a directory has ended in the name of one that goes on: an empty one that has this on
-    // record does not go there. The other one sees the split.
+    // A stale directory may have reported a live cluster as dissolved. An empty cluster that
+    // recorded this never merges into it. The live cluster reports the split.
     let belied = |held: &&Configuration| {
         let ended = |other| held.absorbed.get(other) == Some(&Absorption::Done);
         held.databases.is_empty() && holding.iter().any(ended)
     };
     let (belied, documents): (Vec<_>, Vec<_>) = documents.into_iter().partition(belied);
     if holding.len() + awaiting.len() + belied.len() < alive.len() {
-        all.unnamed.push(format!("clusters {alive:?} have not become one"));
+        all.unnamed.push(format!("clusters {alive:?} have not merged"));
         return;
     }
     for held in awaiting.iter().chain(&documents) {
         let of_it = || living.iter().filter(|l| l.status.cluster == Some(held.cluster));
         if of_it().all(|member| member.status.split_with.is_empty()) {
-            all.unnamed.push(format!("nobody in {:?} sees the split", held.cluster));
+            all.unnamed.push(format!("no member of {:?} reports the split", held.cluster));
         }
     }
     if !awaiting.is_empty() {
-        all.tally.add("split-awaits-what-is-brought");
+        all.tally.add("split-awaits-import");
     }
     if !belied.is_empty() {
-        all.tally.add("split-ended-on-record");
+        all.tally.add("split-recorded-as-dissolved");
     }
     if documents.len() < 2 {
         return;
@@ -55,12 +56,16 @@ pub(super) fn check(
         let others = documents.iter().filter(|other| other.cluster != brings.cluster);
         if !others.into_iter().any(|other| keeps_apart(brings, other, living, all)) {
             let brings = brings.cluster;
-            all.unnamed.push(format!("{brings:?} has one server and does not bring what it holds"));
+            all.unnamed.push(format!(
+                "{brings:?} has a single server but has not imported its databases into another \
+                 cluster"
+            ));
         }
     }
 }
 
-/// Whether there is a reason why the one server of a cluster does not bring its databases to another.
+/// Whether a known reason prevents a single-server cluster from importing its databases into
+/// `other`.
 fn keeps_apart(
     brings: &Configuration,
     other: &Configuration,
@@ -83,8 +88,8 @@ fn keeps_apart(
         all.tally.add("split-damaged-copy");
         return true;
     }
-    // What others have to say is theirs: a name that is kept for a third one, or a server that was
-    // taken for a member.
+    // Rely on the nodes' own reports for other conflicts, such as a name reserved for a third
+    // cluster or a server mistaken for a member.
     let said = living.iter().any(|l| {
         let pair = [Some(brings.cluster), Some(other.cluster)];
         let clash = l.status.clashes.iter().any(|(with, _)| pair.contains(&Some(*with)));

@@ -1,21 +1,21 @@
-//! Partitions: what does not get from one host to another, in which direction, and by which means.
+//! Network partitions, which can be one-way and can block datagrams, streams or both.
 
-/// The most hosts of a world.
+/// The maximum number of hosts in a run.
 pub const HOSTS_MAX: usize = 24;
 
 /// One partition.
 #[derive(Clone, Debug)]
 pub struct Cut {
-    /// Its number.
+    /// The id used to heal the partition.
     pub id: u32,
-    /// From each host: those that its datagrams do not reach, a bit each.
+    /// For each sender, a bit mask of the hosts that its datagrams do not reach.
     pub datagrams: [u32; HOSTS_MAX],
-    /// From each host: those that its streams do not reach.
+    /// For each sender, a bit mask of the hosts that its streams do not reach.
     pub streams: [u32; HOSTS_MAX],
 }
 
 impl Cut {
-    /// Cuts what goes from the hosts of `from` to those of `to`.
+    /// Creates a partition that blocks traffic from the hosts in mask `from` to those in mask `to`.
     #[must_use]
     pub fn one_way(id: u32, from: u32, to: u32, datagrams: bool, streams: bool) -> Self {
         let mut cut = Self { id, datagrams: [0; HOSTS_MAX], streams: [0; HOSTS_MAX] };
@@ -27,7 +27,7 @@ impl Cut {
         cut
     }
 
-    /// Cuts the other direction too.
+    /// Blocks the reverse direction too.
     #[must_use]
     pub fn both_ways(mut self) -> Self {
         let one_way = self.clone();
@@ -39,7 +39,7 @@ impl Cut {
     }
 }
 
-/// All partitions at the moment.
+/// All active partitions.
 #[derive(Clone, Debug, Default)]
 pub struct Cuts {
     cuts: Vec<Cut>,
@@ -48,19 +48,19 @@ pub struct Cuts {
 }
 
 impl Cuts {
-    /// Begins one.
+    /// Activates a partition.
     pub fn begin(&mut self, cut: Cut) {
         self.cuts.push(cut);
         self.sum();
     }
 
-    /// Ends one.
+    /// Heals the partition with this id.
     pub fn heal(&mut self, id: u32) {
         self.cuts.retain(|cut| cut.id != id);
         self.sum();
     }
 
-    /// Ends all.
+    /// Heals all partitions.
     pub fn heal_all(&mut self) {
         self.cuts.clear();
         self.sum();
@@ -77,7 +77,8 @@ impl Cuts {
         }
     }
 
-    /// The hosts that a datagram of a host does not reach, a bit each; itself may be among them, and is reached.
+    /// A bit mask of the hosts that a datagram from `from` does not reach. A host always reaches
+    /// itself.
     #[must_use]
     pub fn datagrams_from(&self, from: usize) -> u32 {
         self.datagrams[from] & !(1 << from)
@@ -101,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_one_way_cut_leaves_the_way_back_and_a_healed_one_leaves_nothing() {
+    fn partitions_are_directional_and_heal_completely() {
         let mut cuts = Cuts::default();
         cuts.begin(Cut::one_way(1, 0b0011, 0b1100, true, false));
         assert!(!cuts.datagram_open(0, 2) && cuts.datagram_open(2, 0));

@@ -1,4 +1,5 @@
-//! Multicast: each receiver loses, doubles and delays on its own, and some hear noise.
+//! Simulated multicast. For each receiver, a datagram is independently lost, duplicated, delayed or
+//! corrupted.
 
 use std::net::SocketAddr;
 
@@ -9,12 +10,12 @@ use crate::queue::Queue;
 use crate::view::{Mark, Way};
 use crate::world::What;
 
-/// How many datagrams are kept to be replayed.
+/// The number of datagrams kept for replay.
 const HEARD_MAX: usize = 64;
 
 impl Network {
-    /// A host sends to the multicast group of `hosts` hosts, itself included. Says how many were
-    /// hurt on their way.
+    /// Multicasts a datagram to all `hosts` hosts, including the sender. Returns the number of
+    /// deliveries that were lost or corrupted.
     pub fn multicast(
         &mut self,
         queue: &mut Queue<What>,
@@ -74,7 +75,7 @@ impl Network {
         }
     }
 
-    /// Flips bits, cuts short, adds, or makes noise of it.
+    /// Corrupts a datagram by flipping bits, truncating it, padding it, or replacing it with noise.
     fn mangle(&mut self, bytes: &Bytes) -> Bytes {
         let mut changed = bytes.to_vec();
         match self.dice.below(4) {

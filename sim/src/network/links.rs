@@ -1,4 +1,4 @@
-//! Streams: in order, or broken; what was on its way when one breaks is lost.
+//! Simulated streams. Packets arrive in order, and those in flight are lost when a stream breaks.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -12,10 +12,10 @@ use crate::queue::Queue;
 use crate::view::Mark;
 use crate::world::{RunRef, What};
 
-/// An end of a link: 0 dialled, 1 was dialled.
+/// An end of a link: 0 is the dialer and 1 the acceptor.
 pub type Side = usize;
 
-/// A link, as long as it has not ended.
+/// A handle to a link. It becomes invalid when both ends have closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LinkRef {
     place: u32,
@@ -23,13 +23,13 @@ pub struct LinkRef {
 }
 
 impl LinkRef {
-    /// What the node at that end calls it.
+    /// The id by which the node at `side` knows the link.
     #[must_use]
     pub fn id(self, side: Side) -> LinkId {
         LinkId((u64::from(self.generation) << 24) | (u64::from(self.place) << 1) | side as u64)
     }
 
-    /// The link and the end that a node means.
+    /// The link and the end that a node's link id refers to.
     #[must_use]
     pub fn of(id: LinkId) -> (Self, Side) {
         let place = u32::try_from((id.0 >> 1) & 0x7f_ffff).unwrap_or(u32::MAX);
@@ -40,7 +40,7 @@ impl LinkRef {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum End {
-    /// The handshake is not done at this end.
+    /// The handshake has not completed at this end.
     Coming,
     Open,
     Closed,
@@ -52,52 +52,52 @@ pub struct Link {
     generation: u32,
     /// The process at each end.
     pub ends: [RunRef; 2],
-    /// The node at each end, as the handshake proved.
+    /// The authenticated node id at each end.
     pub nodes: [NodeId; 2],
-    /// What was dialled.
+    /// The address that was dialed.
     pub addr: SocketAddr,
     state: [End; 2],
-    /// Nothing arrives towards each end before this: streams keep their order. What [may
-    /// wait](PacketKind::may_wait) has an order of its own.
+    /// The earliest time for the next arrival at each end, which keeps packets in order.
+    /// [Low-priority packets](PacketKind::may_wait) are ordered separately.
     horizon: [[u64; 2]; 2],
-    /// Broken: nothing on its way arrives.
+    /// Whether the link is broken, so that packets in flight are lost.
     dead: bool,
     stalled: [VecDeque<Parcel>; 2],
     stalled_since: [u64; 2],
 }
 
-/// Something on its way over a stream.
+/// A packet in flight on a stream.
 #[derive(Clone, Debug)]
 pub struct Parcel {
-    /// Whether it asks for a pre-vote, which must change nobody's vote.
+    /// Whether it is a pre-vote request, which must not change the receiver's term or vote.
     pub pre_vote: bool,
-    /// As what it is recorded.
+    /// The packet's id in the recording, if the run is recorded.
     pub mark: Option<Mark>,
-    /// What it holds.
+    /// The encoded packet.
     pub bytes: Bytes,
 }
 
-/// What an end learns when something arrives.
+/// The result of a packet reaching the end of a link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Arrival {
-    /// It is there.
+    /// It is delivered to this process.
     Here(RunRef),
-    /// Lost.
+    /// It is lost because the link is down.
     Lost,
 }
 
-/// What a closing end has to be told.
+/// The notification that a process receives when its end of a link goes down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ended {
-    /// Its link is down.
+    /// The established link is down.
     Down(RunRef),
-    /// Its dial came to nothing.
+    /// The dial failed before the handshake completed.
     NeverUp(RunRef, SocketAddr),
-    /// Nothing: it knows, or waits for nothing.
+    /// No notification is needed.
     Nothing,
 }
 
-/// How many packets may wait for a partition to end before the sender gives the stream up.
+/// The number of packets that may queue up behind a partition before the stream is reset.
 const STALLED_MAX: usize = 2_000;
 
 /// All streams.
@@ -108,7 +108,7 @@ pub struct Links {
 }
 
 impl Links {
-    /// A link that has not ended.
+    /// The link, unless both ends have closed.
     #[must_use]
     pub fn get(&self, link: LinkRef) -> Option<&Link> {
         self.links.get(link.place as usize).filter(|l| l.generation == link.generation)
@@ -149,7 +149,7 @@ impl Links {
         }
     }
 
-    /// The links of a host's process, and the end that is its.
+    /// The links of a process, each with the process's own end.
     pub fn of_run(&self, by: RunRef) -> Vec<(LinkRef, Side)> {
         let mut found = Vec::new();
         for (place, link) in self.links.iter().enumerate() {
@@ -166,7 +166,7 @@ impl Links {
 }
 
 impl Network {
-    /// A handshake has succeeded: each end learns it in its own time.
+    /// Opens a link after successful authentication. Each end is notified after its own delay.
     pub fn open(
         &mut self,
         queue: &mut Queue<What>,
@@ -186,7 +186,8 @@ impl Network {
         }
     }
 
-    /// The handshake is done at one end: who is to be told, unless it has ended meanwhile.
+    /// Completes the handshake at one end. Returns the process to notify, unless that end has
+    /// closed in the meantime.
     pub fn is_up(&mut self, link: LinkRef, side: Side) -> Option<RunRef> {
         let held = self.links.get_mut(link)?;
         if held.state[side] != End::Coming {
@@ -196,7 +197,7 @@ impl Network {
         Some(held.ends[side])
     }
 
-    /// A node sends a packet. It is lost if the link is down, of which the node need not know yet.
+    /// Sends a packet. It is silently lost if the link is down, which the sender may not know yet.
     pub fn send(&mut self, queue: &mut Queue<What>, now: u64, id: LinkId, parcel: Parcel) {
         let (link, side) = LinkRef::of(id);
         let to = 1 - side;
@@ -214,7 +215,7 @@ impl Network {
             at += self.dice.between(200 * MS, 1_000 * MS);
         }
         if !self.peace && PacketKind::of(&parcel.bytes).may_wait() {
-            // Others go first.
+            // Delay low-priority packets so that others can overtake them.
             let more = self.delay(from_host, to_host);
             at += self.dice.below(more.max(1));
         }
@@ -258,7 +259,8 @@ impl Network {
         }
     }
 
-    /// The sender tries again what did not get through, or gives the stream up.
+    /// Retries the packets blocked by a partition, or resets the stream if they have waited too
+    /// long.
     pub fn retransmit(&mut self, queue: &mut Queue<What>, now: u64, link: LinkRef, side: Side) {
         let Some(held) = self.links.get_mut(link) else { return };
         if held.dead || held.state[side] == End::Closed {
@@ -281,7 +283,7 @@ impl Network {
         }
     }
 
-    /// A packet arrives at one end.
+    /// Decides whether a packet that reaches one end is delivered.
     pub fn arrives(&self, link: LinkRef, side: Side) -> Arrival {
         match self.links.get(link) {
             Some(held) if !held.dead && held.state[side] == End::Open => {
@@ -291,8 +293,8 @@ impl Network {
         }
     }
 
-    /// The link breaks: what is on its way is lost, and each end finds out in its own time, at
-    /// times one of them much later.
+    /// Breaks a link, losing the packets in flight. Each end notices after its own delay, and
+    /// sometimes one end stays half-open for much longer.
     pub fn reset(&mut self, queue: &mut Queue<What>, now: u64, link: LinkRef) {
         let half_open = self.dice.one_in(4).then(|| self.dice.index(2));
         let late = self.dice.between(200 * MS, self.plan.give_up_ms * MS);
@@ -308,7 +310,8 @@ impl Network {
         }
     }
 
-    /// A process closes its end. `silent`: the host loses its power, nobody tells the other end.
+    /// Closes one end of a link. If `silent`, as in a power loss, the other end only notices after
+    /// a timeout.
     pub fn close(
         &mut self,
         queue: &mut Queue<What>,
@@ -340,7 +343,8 @@ impl Network {
         self.links.free_if_ended(link);
     }
 
-    /// One end finds that the link is down.
+    /// Closes an end that has noticed the link is down, and returns the notification for its
+    /// process.
     pub fn goes_down(&mut self, link: LinkRef, side: Side) -> Ended {
         let Some(held) = self.links.get_mut(link) else { return Ended::Nothing };
         let ended = match held.state[side] {

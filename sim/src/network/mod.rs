@@ -1,5 +1,5 @@
-//! The network: datagrams that may be lost, doubled, delayed and changed, and streams that keep
-//! their order or break.
+//! The simulated network: datagrams that may be lost, duplicated, delayed or corrupted, and streams
+//! that deliver in order or break.
 
 mod cuts;
 mod datagrams;
@@ -20,11 +20,11 @@ use crate::random::{Dice, Stream};
 use crate::view::Mark;
 use crate::world::What;
 
-/// The port of nodes; simulated, like every address here: nothing ever leaves the process.
+/// The node-to-node port. All addresses are simulated, and no traffic leaves the process.
 pub const PORT: u16 = 2434;
 /// The port that multicast datagrams come from.
 const MULTICAST_PORT: u16 = 54327;
-/// One millisecond.
+/// One millisecond in nanoseconds, the simulator's unit of time.
 pub const MS: u64 = 1_000_000;
 
 /// The address of a host.
@@ -46,29 +46,29 @@ pub fn host_at(addr: SocketAddr) -> Option<usize> {
     }
 }
 
-/// The network of a world.
+/// The simulated network of a run.
 #[derive(Debug)]
 pub struct Network {
-    /// Rates and delays.
+    /// Fault rates and delays.
     pub plan: NetworkPlan,
-    /// What does not get through.
+    /// The active partitions.
     pub cuts: Cuts,
     /// The streams.
     pub links: Links,
-    /// Where delays and losses are drawn.
+    /// The RNG for delays and faults.
     pub dice: Dice,
-    /// The usual delay from one host to another.
+    /// The base delay between each pair of hosts, in nanoseconds.
     base: [[u32; HOSTS_MAX]; HOSTS_MAX],
-    /// What is added for each host while its links are slow.
+    /// The extra delay of each host while its links are slow, in nanoseconds.
     pub slow: [u64; HOSTS_MAX],
-    /// The last datagrams, to be sent once more.
+    /// A sample of earlier datagrams, kept for replay.
     heard: Vec<Bytes>,
-    /// No more losses, doubles or resets.
+    /// Whether the fault-free phase has begun, in which no more faults are injected.
     pub peace: bool,
 }
 
 impl Network {
-    /// A network as planned.
+    /// Creates the network described by `plan`.
     #[must_use]
     pub fn new(seed: u64, plan: NetworkPlan) -> Self {
         let mut dice = Dice::new(seed, Stream::Network);
@@ -93,7 +93,7 @@ impl Network {
         }
     }
 
-    /// How long the next thing sent takes.
+    /// Draws the delay of one message.
     fn delay(&mut self, from: usize, to: usize) -> u64 {
         let base = u64::from(self.base[from][to]);
         let jitter = self.dice.below(base * u64::from(self.plan.jitter_percent) / 100 + 1);
@@ -106,7 +106,7 @@ impl Network {
         self.cuts.stream_open(one, other) && self.cuts.stream_open(other, one)
     }
 
-    /// A host dials.
+    /// Starts a dial, which reaches its target after a network delay.
     pub fn dial(
         &mut self,
         queue: &mut Queue<What>,

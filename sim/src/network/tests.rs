@@ -1,4 +1,4 @@
-//! What the simulated network promises and what it does not.
+//! Tests of the simulated network's ordering and failure behaviour.
 
 use bytes::Bytes;
 use quorate_core::NodeId;
@@ -9,7 +9,7 @@ use crate::plan::Plan;
 use crate::queue::Queue;
 use crate::world::{RunRef, What};
 
-/// A network between two hosts with an open link, and what is to come.
+/// A network of two hosts with an open link, and its event queue.
 fn linked() -> (Network, Queue<What>, LinkRef) {
     let mut plan = Plan::calm(1, 2, 1).network;
     plan.jitter_percent = 300;
@@ -24,10 +24,11 @@ fn linked() -> (Network, Queue<What>, LinkRef) {
             opened = Some(link);
         }
     }
-    (network, queue, opened.expect("both ends learn of it"))
+    (network, queue, opened.expect("the link comes up"))
 }
 
-/// How packets begin that keep their order, and those that others may overtake.
+/// The tag of an ordinary packet. The next constant is the tag of a low-priority one, which may be
+/// overtaken.
 const IN_ORDER: u8 = 5;
 const MAY_WAIT: u8 = 9;
 
@@ -47,7 +48,7 @@ fn send_as(
     network.send(queue, now, link.id(0), parcel);
 }
 
-/// The numbers of everything that arrives at the end that was dialled, in order.
+/// Drains the queue and returns the numbers of the packets that reach the accepting end, in order.
 fn received(network: &mut Network, queue: &mut Queue<What>) -> Vec<u8> {
     let mut got = Vec::new();
     while let Some((now, what)) = queue.pop() {
@@ -68,7 +69,7 @@ fn received(network: &mut Network, queue: &mut Queue<What>) -> Vec<u8> {
 }
 
 #[test]
-fn a_stream_keeps_its_order_whatever_the_delays() {
+fn stream_stays_ordered_under_jitter() {
     let (mut network, mut queue, link) = linked();
     for number in 0..100 {
         send(&mut network, &mut queue, 10 * MS + u64::from(number), link, number);
@@ -77,7 +78,7 @@ fn a_stream_keeps_its_order_whatever_the_delays() {
 }
 
 #[test]
-fn what_may_wait_is_overtaken_and_keeps_an_order_of_its_own() {
+fn low_priority_packets_are_overtaken_but_stay_ordered() {
     let (mut network, mut queue, link) = linked();
     for number in 0..100 {
         let kind = if number % 2 == 0 { IN_ORDER } else { MAY_WAIT };
@@ -91,7 +92,7 @@ fn what_may_wait_is_overtaken_and_keeps_an_order_of_its_own() {
 }
 
 #[test]
-fn what_a_partition_holds_up_arrives_in_order_after_it() {
+fn blocked_packets_arrive_in_order_after_healing() {
     let (mut network, mut queue, link) = linked();
     network.cuts.begin(Cut::one_way(1, 0b01, 0b10, true, true));
     for number in 0..5 {
@@ -103,16 +104,16 @@ fn what_a_partition_holds_up_arrives_in_order_after_it() {
 }
 
 #[test]
-fn a_stream_that_gets_nothing_through_is_given_up_at_both_ends() {
+fn blocked_stream_is_reset_at_both_ends() {
     let (mut network, mut queue, link) = linked();
     network.cuts.begin(Cut::one_way(1, 0b01, 0b10, true, true));
     send(&mut network, &mut queue, 10 * MS, link, 0);
     assert_eq!(received(&mut network, &mut queue), [0_u8; 0]);
-    assert!(network.links.get(link).is_none(), "both ends have learnt of it");
+    assert!(network.links.get(link).is_none(), "both ends have closed");
 }
 
 #[test]
-fn a_reset_loses_what_is_on_its_way_and_both_ends_learn_of_it() {
+fn reset_loses_packets_in_flight_and_notifies_both_ends() {
     let (mut network, mut queue, link) = linked();
     send(&mut network, &mut queue, 10 * MS, link, 7);
     network.reset(&mut queue, 10 * MS, link);
@@ -133,7 +134,7 @@ fn a_reset_loses_what_is_on_its_way_and_both_ends_learn_of_it() {
 }
 
 #[test]
-fn a_link_that_has_ended_is_never_taken_for_the_next_one_in_its_place() {
+fn reused_link_slot_gets_a_new_id() {
     let (mut network, mut queue, old) = linked();
     network.reset(&mut queue, 0, old);
     received(&mut network, &mut queue);
@@ -150,7 +151,7 @@ fn a_link_that_has_ended_is_never_taken_for_the_next_one_in_its_place() {
 }
 
 #[test]
-fn a_multicast_reaches_everyone_but_those_who_are_cut_off() {
+fn multicast_reaches_all_hosts_except_partitioned_ones() {
     let (mut network, mut queue, _) = linked();
     network.cuts.begin(Cut::one_way(1, 0b001, 0b100, true, false));
     network.multicast(&mut queue, 0, 0, 4, (None, &Bytes::from_static(b"hello")));

@@ -1,4 +1,5 @@
-//! One fault or order, with everything that was drawn for it, so that it can be repeated by itself.
+//! Scheduled actions: faults and operator requests. Each action carries all its randomly drawn
+//! parameters, so it can be replayed on its own.
 
 use quorate_core::configuration::{DatabaseRules, Registration, Role, ShardRules};
 use quorate_core::marks::Mark;
@@ -6,59 +7,59 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::databases::SHARDS;
 
-/// The name of a shard, one of a few.
+/// One of the fixed shard names.
 type ShardName = &'static str;
 
 fn shard<'de, D: Deserializer<'de>>(from: D) -> Result<ShardName, D::Error> {
     let name = String::deserialize(from)?;
     SHARDS.into_iter().find(|known| *known == name).ok_or_else(|| {
-        serde::de::Error::custom(format!("no shard is called '{name}'; there are {SHARDS:?}"))
+        serde::de::Error::custom(format!("unknown shard '{name}'; expected one of {SHARDS:?}"))
     })
 }
 
-/// The name of a rare state of a node.
+/// The name of a coverage mark, that is, a rare state of a node.
 type MarkName = &'static str;
 
 fn mark<'de, D: Deserializer<'de>>(from: D) -> Result<MarkName, D::Error> {
     let name = String::deserialize(from)?;
     let known = Mark::ALL.iter().map(|(_, known)| *known).find(|known| *known == name);
-    known.ok_or_else(|| serde::de::Error::custom(format!("no rare state is called '{name}'")))
+    known.ok_or_else(|| serde::de::Error::custom(format!("unknown coverage mark '{name}'")))
 }
 
-/// When a process that is to die does so.
+/// A point in a node's execution at which a crash can be injected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Moment {
-    /// While the next write is outstanding.
+    /// While a write is pending.
     Write,
-    /// Right after the next packet was sent.
+    /// Right after sending a packet.
     Send,
-    /// When the next write has become durable, before the node learns of it.
+    /// After a write has become durable, before the node is notified.
     Durable,
-    /// While a copy takes the place of another.
+    /// During a step of replacing a shard's copy.
     Swap(Step),
 }
 
-/// The steps by which a copy takes the place of another.
+/// The steps of replacing a shard's copy with a new file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Step {
-    /// A part of it is being written.
+    /// A chunk of the new file is being written.
     Receiving,
-    /// The whole file is being synced and given its name.
+    /// The complete file is being synced and renamed.
     Finishing,
-    /// It bears its name, before the node learns of it.
+    /// The file has been renamed, but the node has not been notified.
     Placed,
-    /// The record that names it is outstanding.
+    /// The record that makes the new file the live copy is pending.
     Recording,
-    /// The record is durable, before the node learns of it.
+    /// That record is durable, but the node has not been notified.
     Recorded,
-    /// It is being opened.
+    /// The new copy is being opened.
     Opening,
-    /// The other one is being put away.
+    /// The old copy is being archived.
     Tidying,
 }
 
 impl Step {
-    /// All of them, in order.
+    /// All steps, in order.
     pub const ALL: [Self; 7] = [
         Self::Receiving,
         Self::Finishing,
@@ -70,55 +71,57 @@ impl Step {
     ];
 }
 
-/// What an operator wants.
+/// A request that an operator sends to a node. Servers are identified by host index and databases
+/// by number.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Order {
-    /// Take the server of that host out.
+    /// Removes a server from the cluster.
     Remove(usize),
-    /// Make it a master or a replica.
+    /// Makes a server a master or a replica.
     SetRole(usize, Role),
-    /// Make it static or dynamic.
+    /// Makes a server static or dynamic.
     SetRegistration(usize, Registration),
-    /// Make a database, one of a few names.
+    /// Creates a database with default rules.
     Create(u8),
-    /// Drop it.
+    /// Drops a database.
     Drop(u8),
-    /// Stop the node that is asked.
+    /// Gracefully shuts down the node that receives the request.
     Stop,
-    /// Something about a database.
+    /// A request that concerns one database.
     Database(u8, Box<DatabaseOrder>),
     /// Run `quorate merge` if the node reports a SPLIT.
     Merge,
 }
 
-/// What an operator wants of a database, one of a few names.
+/// An operator request that concerns one database.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum DatabaseOrder {
-    /// To be made.
+    /// Creates the database.
     Create(DatabaseRules),
-    /// To be dropped.
+    /// Drops the database.
     Drop,
-    /// To get other rules, and perhaps to lose the shards that these do not name.
+    /// Replaces the database's rules. If the flag is set, also drops the shards that the new rules
+    /// omit.
     Configure(DatabaseRules, bool),
-    /// To get a shard.
+    /// Adds a shard.
     AddShard(#[serde(deserialize_with = "shard")] ShardName, ShardRules),
-    /// To lose one.
+    /// Drops a shard.
     DropShard(#[serde(deserialize_with = "shard")] ShardName),
-    /// A shard to get that host's server as its static owner, or none.
+    /// Sets a shard's static owner to the server on a host, or clears it.
     SetOwner(#[serde(deserialize_with = "shard")] ShardName, Option<usize>),
-    /// The copy of a shard at that host to be put out of use, or taken back.
+    /// Takes a host's copy of a shard offline (true) or back into service (false).
     SetOffline(#[serde(deserialize_with = "shard")] ShardName, usize, bool),
-    /// The asked node's copy of a shard to be brought up to date: by a whole one, even where the log
-    /// would do, and even if it holds everything.
+    /// Resyncs the receiving node's copy of a shard. The flags are `full` (use a full sync even if
+    /// a delta sync would do) and `force` (sync even if the copy is up to date).
     Sync(#[serde(deserialize_with = "shard")] ShardName, bool, bool),
-    /// The content of a shard to be kept as a file.
+    /// Backs up a shard to a file.
     BackUp(#[serde(deserialize_with = "shard")] ShardName),
-    /// That of a shard to become what a file holds.
+    /// Restores a shard from a file.
     Restore(#[serde(deserialize_with = "shard")] ShardName, Content),
 }
 
 impl Order {
-    /// The last host that it names beside the one that is asked.
+    /// The host that the request refers to, as opposed to the host that receives it.
     #[must_use]
     pub fn whom(&self) -> Option<usize> {
         match self {
@@ -132,7 +135,7 @@ impl Order {
         }
     }
 
-    /// The same order about another host, if it names one.
+    /// Returns the request with its target, if it has one, replaced by `host`.
     #[must_use]
     pub fn about(mut self, host: usize) -> Self {
         match &mut self {
@@ -149,194 +152,197 @@ impl Order {
     }
 }
 
-/// What a file holds that is to become the content of a shard.
+/// The file used for a restore.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Content {
-    /// What some shard once held, the latest backup being 0.
+    /// An earlier backup of any shard. 0 is the most recent.
     Backup(usize),
-    /// Nothing.
+    /// An empty database.
     Nothing,
-    /// It is no database.
+    /// A file that is not a database.
     Rubbish,
 }
 
-/// What happens to a host that comes to a rare state.
+/// The action taken against a host when its node reaches a coverage mark.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Strike {
-    /// Its process is killed.
+    /// Kills the process.
     Crash {
-        /// The machine loses its power: nobody tells the others.
+        /// Whether this is a power loss, in which peers are not notified and unsynced data may be
+        /// lost.
         power: bool,
-        /// It is started again after this.
+        /// The downtime before the restart.
         down: u64,
     },
-    /// Its process stops for a while and then goes on.
+    /// Pauses the process.
     Pause {
-        /// For so long.
+        /// The duration of the pause.
         lasts: u64,
     },
-    /// An operator gives an order about it, if orders of this kind name a host.
+    /// Sends an operator request, retargeted at the host if the request has a target.
     Order {
-        /// At which node.
+        /// The host that receives the request.
         host: usize,
-        /// What.
+        /// The request.
         order: Order,
     },
 }
 
-/// A fault or an order. Times are in nanoseconds; sets of hosts have a bit for each.
+/// A fault or an operator request. Durations are in nanoseconds and sets of hosts are bit masks.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Action {
-    /// What goes from some hosts to others is lost.
+    /// Blocks traffic from one set of hosts to another.
     Cut {
-        /// Its number.
+        /// The partition's id.
         id: u32,
-        /// From these.
+        /// The senders.
         from: u32,
-        /// To those.
+        /// The receivers.
         to: u32,
-        /// The other direction too.
+        /// Whether the reverse direction is blocked too.
         both: bool,
-        /// Datagrams are.
+        /// Whether datagrams are blocked.
         datagrams: bool,
-        /// Streams are.
+        /// Whether streams are blocked.
         streams: bool,
-        /// For so long.
+        /// The duration of the partition.
         lasts: u64,
     },
-    /// Whoever leads a log is cut off.
+    /// Partitions the current leader of a log from all other hosts.
     IsolateLeader {
-        /// The number of the cut.
+        /// The partition's id.
         id: u32,
-        /// Which log of those that have a leader: 0 is the configuration's, and it goes on from the first again.
+        /// Selects among the logs that have a leader, modulo their number. The configuration log
+        /// comes first.
         which: usize,
-        /// What it sends still arrives.
+        /// Whether the leader can still send.
         sends: bool,
-        /// It still hears the others.
+        /// Whether the leader can still receive.
         hears: bool,
-        /// For so long.
+        /// The duration of the partition.
         lasts: u64,
     },
-    /// A process stops for a while and then goes on.
+    /// Pauses a process.
     Pause {
-        /// Whose.
+        /// The affected host.
         host: usize,
-        /// For so long.
+        /// The duration of the pause.
         lasts: u64,
     },
-    /// Processes are killed.
+    /// Kills processes.
     Crash {
-        /// Of these hosts.
+        /// The affected hosts.
         hosts: u32,
-        /// The machine loses its power: nobody tells the others.
+        /// Whether this is a power loss, in which peers are not notified and unsynced data may be
+        /// lost.
         power: bool,
-        /// They are started again after this, each a little later than the one before.
+        /// The downtime of the first host. The restarts of the others are staggered.
         down: u64,
     },
-    /// A process is killed at a bad moment.
+    /// Kills a process when it reaches a crash point.
     Arm {
-        /// Whose.
+        /// The affected host.
         host: usize,
-        /// When.
+        /// The crash point.
         moment: Moment,
-        /// How many such moments pass before.
+        /// The number of occurrences of the crash point to skip first.
         skip: u32,
-        /// It is started again after this.
+        /// The downtime before the restart.
         down: u64,
     },
-    /// A disk is lost; a new one comes in its place, under the old name.
+    /// Wipes a disk. The host restarts as a new node with the same name.
     Wipe {
-        /// Whose.
+        /// The affected host.
         host: usize,
-        /// Started again after this.
+        /// The downtime before the restart.
         down: u64,
-        /// Even when the cluster cannot live on without it.
+        /// Whether to wipe the disk even if that loses a quorum permanently.
         ruthless: bool,
     },
-    /// Somebody copies the disk, for a backup.
+    /// Makes a file-system backup of a data directory.
     BackUp {
-        /// Whose.
+        /// The affected host.
         host: usize,
     },
-    /// An old copy of the disk is put back, if that is fair.
+    /// Rolls a data directory back to a backup, provided that peers are able to detect it.
     Restore {
-        /// Whose.
+        /// The affected host.
         host: usize,
-        /// Which of the copies, the latest being 0.
+        /// Selects the backup. 0 is the most recent.
         copy: usize,
     },
-    /// The disk of a host that is down is copied to a spare host and started there.
+    /// Stops a host, clones its data directory to a spare host and starts the clone.
     Clone {
-        /// Whose.
+        /// The host to clone.
         host: usize,
     },
-    /// The disk takes no more writes.
+    /// Makes a disk fail all writes.
     FailDisk {
-        /// Whose.
+        /// The affected host.
         host: usize,
-        /// Repaired and started again after this.
+        /// The time until the disk is repaired and the process restarts.
         down: u64,
     },
-    /// The disk is slow.
+    /// Slows down a disk.
     SlowDisk {
-        /// Whose.
+        /// The affected host.
         host: usize,
-        /// Added to each sync.
+        /// The delay added to each sync.
         extra: u64,
-        /// For so long.
+        /// The duration of the fault.
         lasts: u64,
     },
-    /// The clock runs at another pace.
+    /// Changes the drift of a clock.
     Drift {
-        /// Whose.
+        /// The affected host.
         host: usize,
-        /// Millionths gained.
+        /// The new drift in parts per million.
         ppm: i32,
     },
-    /// The clock jumps ahead.
+    /// Moves a clock forward.
     Jump {
-        /// Whose.
+        /// The affected host.
         host: usize,
-        /// So far.
+        /// The size of the jump.
         ahead: u64,
     },
-    /// All links of a host are slow.
+    /// Slows down all links of a host.
     SlowLinks {
-        /// Which.
+        /// The affected host.
         host: usize,
-        /// Added each way.
+        /// The delay added in each direction.
         extra: u64,
-        /// For so long.
+        /// The duration of the fault.
         lasts: u64,
     },
-    /// Streams of a host break.
+    /// Resets streams of a host.
     Reset {
-        /// Which.
+        /// The affected host.
         host: usize,
-        /// Every how manieth of them.
+        /// Each stream is reset with a probability of one in this number.
         one_in: u64,
     },
-    /// Engines of a host find no space left.
+    /// Makes a host's engines run out of disk space.
     FillDisk {
-        /// Which.
+        /// The affected host.
         host: usize,
-        /// For so long.
+        /// The duration of the fault.
         lasts: u64,
     },
-    /// Engines of a host are slow.
+    /// Slows down a host's engines.
     SlowEngines {
-        /// Which.
+        /// The affected host.
         host: usize,
-        /// Added to each call.
+        /// The delay added to each call.
         extra: u64,
-        /// For so long.
+        /// The duration of the fault.
         lasts: u64,
     },
-    /// Engines of a host, and whatever else works at its databases, answer nothing.
+    /// Makes all engine and file calls of a host hang.
     HangEngines {
-        /// Which.
+        /// The affected host.
         host: usize,
-        /// For so long, and until the faults end at most.
+        /// The duration of the hang. It ends at the start of the fault-free phase at the latest.
         lasts: u64,
     },
     /// The next write to `db0/main` commits in the log but fails on every copy. Only scripts use
@@ -345,58 +351,58 @@ pub enum Action {
         /// The host whose log determines the next entry.
         host: usize,
     },
-    /// The files of a copy are damaged, if enough other copies are whole.
+    /// Corrupts the file of a copy, provided that a quorum of other copies is intact.
     Rot {
-        /// At which host.
+        /// The affected host.
         host: usize,
-        /// Which of its copies.
+        /// Selects among the host's copies, modulo their number.
         which: usize,
     },
-    /// A process is killed, and starts again with a copy of another shard in the place of one of its
-    /// copies, if enough other copies are whole.
+    /// Kills a process and replaces one of its copies with a copy of another shard, provided that a
+    /// quorum of other copies is intact.
     Misplace {
-        /// At which host.
+        /// The affected host.
         host: usize,
-        /// Which of its copies.
+        /// Selects among the host's copies, modulo their number.
         which: usize,
-        /// Which of all copies of other shards, of any cluster.
+        /// Selects the replacement among the copies of all other shards in any cluster.
         other: usize,
-        /// Starts again after so long.
+        /// The downtime before the restart.
         down: u64,
     },
-    /// Entries of a log cannot be read back from the disk any more, as after bit rot or a write that
-    /// went astray, if the others can still decide and hold what is needed.
+    /// Makes log entries unreadable, as after bit rot or a misdirected write, provided that the
+    /// other servers keep a quorum and the data.
     RotLog {
-        /// At which host.
+        /// The affected host.
         host: usize,
-        /// Which of its logs.
+        /// Selects among the host's logs, modulo their number.
         which: usize,
-        /// How many entries before the last one.
+        /// The distance of the first corrupted entry from the end of the log.
         back: usize,
-        /// How many more, each as many entries further on.
+        /// The number of additional corrupted entries, at the same spacing.
         more: usize,
     },
-    /// Somebody waits for a rare state of a node, and strikes then.
+    /// Installs a trigger that acts against the next node to reach a coverage mark.
     Ambush {
-        /// Which state, by its name in [`quorate_core::marks`].
+        /// The name of the mark in [`quorate_core::marks`].
         #[serde(deserialize_with = "mark")]
         mark: MarkName,
-        /// How often it is let pass before.
+        /// The number of occurrences of the mark to skip first.
         skip: u64,
-        /// What happens to the host that comes to it.
+        /// The action to take.
         strike: Strike,
     },
-    /// An operator gives an order.
+    /// Sends an operator request.
     Order {
-        /// At which node.
+        /// The host that receives the request.
         host: usize,
-        /// What.
+        /// The request.
         order: Order,
     },
 }
 
 impl Action {
-    /// The last host that it names.
+    /// The highest host index that the action refers to.
     #[must_use]
     pub fn last_host(&self) -> Option<usize> {
         let last = |hosts: u32| hosts.checked_ilog2().and_then(|last| usize::try_from(last).ok());
@@ -411,7 +417,7 @@ impl Action {
         }
     }
 
-    /// The host that it is about, if that is one.
+    /// The host that the action applies to, if it applies to exactly one.
     #[must_use]
     pub fn host(&self) -> Option<usize> {
         match self {

@@ -1,4 +1,5 @@
-//! What is aimed: at entries of a log that somebody may still want to read, and at rare states of a node.
+//! Generates targeted faults: corrupt log entries, misplaced copies, and actions triggered by rare
+//! node states.
 
 use quorate_core::marks::Mark;
 
@@ -6,11 +7,12 @@ use super::schedule::Draw;
 use super::{Action, Due, Plan, Strike};
 use crate::network::MS;
 
-/// Orders that somebody who lies in ambush may give.
+/// The kinds of cluster-level operator requests that a trigger can send.
 const ORDERS: [&str; 4] = ["remove", "set-role", "set-registration", "stop"];
 
 impl Draw {
-    /// Every now and then entries of a log rot. Half of these disks are read anew soon after.
+    /// Schedules log corruptions. Half of them are soon followed by a crash, so that the node
+    /// rereads its log.
     pub(super) fn log_rot(&mut self, plan: &Plan, due: &mut Vec<Due>) {
         let every = plan.log_rot_every_ms * MS;
         let mut at = self.dice.tailed(every.max(1));
@@ -23,14 +25,14 @@ impl Draw {
                 let at = at + self.dice.between(1, 2_000) * MS;
                 let (power, down) = (self.dice.one_in(2), self.dice.between(1, 2_000) * MS);
                 let action = Action::Crash { hosts: 1 << host, power, down };
-                // In peace nobody dies.
+                // No crashes in the fault-free phase.
                 due.extend((at < plan.safety).then_some(Due { at, action }));
             }
             at += 1 + self.dice.tailed(every);
         }
     }
 
-    /// Every now and then a copy lies in the place of another.
+    /// Schedules replacements of a copy's file with that of another shard.
     pub(super) fn misplacements(&mut self, plan: &Plan, due: &mut Vec<Due>) {
         let every = plan.misplace_every_ms * MS;
         let mut at = self.dice.tailed(every.max(1));
@@ -42,7 +44,7 @@ impl Draw {
         }
     }
 
-    /// Every now and then somebody lies down in ambush.
+    /// Schedules triggers on random coverage marks.
     pub(super) fn ambushes(&mut self, plan: &Plan, due: &mut Vec<Due>) {
         let every = plan.ambush_every_ms * MS;
         let mut at = self.dice.tailed(every.max(1));
@@ -75,7 +77,7 @@ impl Draw {
         };
         match action {
             Action::Order { host, order } => Strike::Order { host, order },
-            _ => unreachable!("it was drawn as an order"),
+            _ => unreachable!("both generators return operator requests"),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! A run as a file: a seed, what of its plan is left out, and its faults and orders as a list. It can be
-//! saved, edited, replayed and shrunk.
+//! Case files, which describe a run as a seed, the parts of its plan to omit, and an explicit
+//! schedule. A case can be saved, edited, replayed and shrunk.
 
 use std::collections::BTreeSet;
 
@@ -7,36 +7,38 @@ use serde::{Deserialize, Serialize};
 
 use super::{Due, Plan, Profile, Whereabouts, schedule};
 
-/// A run that need not be all of what its seed draws. What a seed means may change with every version of
-/// the simulator, so a case is one of the commit that made it, or of those that change nothing of it.
+/// A run derived from a seed, with parts omitted or edited.
+///
+/// The plan that a seed generates can change between simulator versions, so a case is only
+/// guaranteed to reproduce on the commit that created it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Case {
-    /// Whatever is not said otherwise is drawn from it.
+    /// The seed that generates everything not specified here.
     pub seed: u64,
-    /// What its faults are about.
+    /// The fault profile.
     #[serde(default)]
     pub profile: Profile,
-    /// Hosts, by place, that never start.
+    /// The indexes of hosts that never start.
     #[serde(default)]
     pub without_hosts: BTreeSet<usize>,
-    /// Clients, by place, that ask for nothing.
+    /// The indexes of direct clients that send no requests.
     #[serde(default)]
     pub without_clients: BTreeSet<usize>,
-    /// Clients that fail over, by place, that are not there.
+    /// The indexes of failover clients that are omitted.
     #[serde(default)]
     pub without_apps: BTreeSet<usize>,
-    /// What is not to happen by chance: some of [`CHANCES`].
+    /// The names of the [`CHANCES`] that are disabled.
     #[serde(default)]
     pub without: BTreeSet<String>,
-    /// Faults and orders.
+    /// The faults and operator requests.
     pub schedule: Vec<Due>,
 }
 
-/// The name of something that happens by chance, and what switches it off.
+/// The name of a probabilistic fault, and a function that disables it in a plan.
 pub type Chance = (&'static str, fn(&mut Plan));
 
-/// What happens by chance in a run, beside its schedule.
+/// The probabilistic faults, which occur independently of the schedule.
 pub const CHANCES: [Chance; 15] = [
     ("loss", |plan| plan.network.loss_ppm = 0),
     ("doubles", |plan| plan.network.double_ppm = 0),
@@ -69,14 +71,14 @@ pub const CHANCES: [Chance; 15] = [
     }),
 ];
 
-/// Switches off one of [`CHANCES`].
+/// Disables one of the [`CHANCES`] by name.
 pub(super) fn calm(plan: &mut Plan, name: &str) {
     let chance = CHANCES.iter().find(|(known, _)| *known == name);
     chance.into_iter().for_each(|(_, off)| off(plan));
 }
 
 impl Case {
-    /// All of what a seed draws.
+    /// Creates the complete case for a seed.
     #[must_use]
     pub fn of(seed: u64, profile: Profile) -> Self {
         Self {
@@ -90,10 +92,11 @@ impl Case {
         }
     }
 
-    /// Reads one.
+    /// Parses a case from JSON.
     ///
     /// # Errors
-    /// In words: it is no case, or names what its seed does not have.
+    /// Returns a message if the JSON is invalid or refers to a host, client or fault that does not
+    /// exist.
     pub fn parse(text: &str) -> Result<Self, String> {
         let case: Self = serde_json::from_str(text).map_err(|error| error.to_string())?;
         let plan = case.profile.plan(case.seed);
@@ -104,13 +107,19 @@ impl Case {
         ];
         for (field, named, there) in places {
             if let Some(place) = named.iter().find(|place| **place >= there) {
-                return Err(format!("{field} names {place}; seed {} has {there}", case.seed));
+                return Err(format!(
+                    "{field} names {place}, but seed {} has only {there}",
+                    case.seed
+                ));
             }
         }
         for name in &case.without {
             if !CHANCES.iter().any(|(known, _)| known == name) {
                 let known: Vec<&str> = CHANCES.iter().map(|(name, _)| *name).collect();
-                return Err(format!("nothing is called '{name}'; there are {}", known.join(", ")));
+                return Err(format!(
+                    "unknown random fault '{name}'; expected one of {}",
+                    known.join(", ")
+                ));
             }
         }
         let host = case
@@ -119,7 +128,7 @@ impl Case {
             .find_map(|due| due.action.last_host().filter(|host| *host >= plan.hosts.len()));
         match host {
             Some(host) => Err(format!(
-                "the schedule names host {host}; seed {} has {}",
+                "the schedule names host {host}, but seed {} has only {} hosts",
                 case.seed,
                 plan.hosts.len()
             )),
@@ -127,7 +136,7 @@ impl Case {
         }
     }
 
-    /// As text that [`Case::parse`] reads, an entry of the schedule a line.
+    /// Serializes the case for [`Case::parse`], with one scheduled action per line.
     #[must_use]
     pub fn to_json(&self) -> String {
         let line = |due: &Due| serde_json::to_string(due).unwrap_or_default();
@@ -139,7 +148,7 @@ impl Case {
         format!("{head}[{gap}{}{gap}]}}", lines.join(",\n"))
     }
 
-    /// What is to be run.
+    /// Builds the plan for this case.
     #[must_use]
     pub fn plan(&self) -> Plan {
         let mut plan = self.profile.plan(self.seed);
@@ -168,10 +177,10 @@ mod tests {
     use crate::{Options, run, run_plan};
 
     #[test]
-    fn a_case_that_was_saved_is_the_same_run() {
+    fn saved_case_reproduces_the_run() {
         for seed in [3, 17, 40] {
             let case = Case::of(seed, Profile::Swarm);
-            let read = Case::parse(&case.to_json()).expect("its own text");
+            let read = Case::parse(&case.to_json()).expect("parses");
             let (as_drawn, _) = run(seed, Options::default());
             let (as_read, _) = run_plan(read.plan(), Options::default());
             assert_eq!((as_drawn.hash, as_drawn.events), (as_read.hash, as_read.events), "{seed}");
@@ -179,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_case_names_must_be_there() {
+    fn rejects_references_to_unknown_hosts_and_faults() {
         let case = Case { schedule: Vec::new(), ..Case::of(3, Profile::Crash) };
         let with = |change: fn(&mut Case)| {
             let mut case = case.clone();

@@ -1,4 +1,5 @@
-//! Databases of a world: what engines are like, who uses them, and what operators do to them.
+//! The database part of a plan: engine behaviour, clients, and operator requests that concern
+//! databases.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,110 +14,112 @@ use super::{HostPlan, SessionPlan, maybe};
 use crate::network::MS;
 use crate::random::Dice;
 
-/// How many databases there may be at most.
+/// The number of database names that operators choose from.
 pub(super) const DATABASES: u8 = 4;
 /// The shards that a database may have.
 pub(super) const SHARDS: [&str; 3] = [MAIN, "s1", "s2"];
 
-/// What a client does.
+/// The workload of a direct client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Work {
-    /// Adds keys that were never used before.
+    /// Inserts unique keys.
     Appends,
-    /// Moves money between accounts and counts it.
+    /// Transfers money between accounts and reads all balances.
     Bank,
-    /// Reads registers, sets them, and sets them if they hold a value.
+    /// Reads, writes and compare-and-swaps registers.
     Registers,
 }
 
-/// A client.
+/// A direct client, which submits requests to nodes without going through the network.
 #[derive(Clone, Debug)]
 pub struct ClientPlan {
-    /// What it does.
+    /// The client's workload.
     pub work: Work,
-    /// In which database.
+    /// The number of its database.
     pub database: u8,
-    /// In which shard.
+    /// The name of its shard.
     pub shard: &'static str,
-    /// Between two requests on average, in milliseconds.
+    /// The mean interval between requests, in milliseconds.
     pub every_ms: u64,
-    /// How long it waits for an answer, in milliseconds.
+    /// The request timeout in milliseconds.
     pub timeout_ms: u64,
-    /// Always asks the same host, as long as that is there.
+    /// Whether it prefers the same host as long as that host is up.
     pub sticky: bool,
-    /// The host that it asks first.
+    /// The host that it uses first.
     pub home: usize,
-    /// It sends its writes in sessions.
+    /// Set if the client sends its writes in sessions.
     pub sessions: Option<SessionPlan>,
 }
 
-/// A host that is by itself at first: it founds a cluster of one server, which makes databases, and
-/// brings them when it meets the others.
+/// A host that starts partitioned from the others. It bootstraps a single-server cluster, creates a
+/// database, and imports it into the other cluster once the partition heals.
 #[derive(Clone, Debug)]
 pub struct Loner {
-    /// Which.
+    /// The host's index.
     pub host: usize,
-    /// Until when nobody sees it, in nanoseconds.
+    /// When the partition heals, in nanoseconds.
     pub until: u64,
-    /// The number of its database; 0 is that of the others too, so that the clusters stay apart.
+    /// The number of its database. The other cluster also has database 0, so that name conflicts
+    /// and blocks the import.
     pub database: u8,
-    /// What that is like.
+    /// The rules of its database.
     pub rules: DatabaseRules,
-    /// When an operator drops the database that both have.
+    /// When an operator drops the conflicting database, if ever.
     pub gives_up: Option<u64>,
 }
 
-/// The number of the database that a host makes by itself.
+/// The number of an isolated host's database, chosen not to conflict with any other.
 fn own_database(host: usize) -> u8 {
     10 + u8::try_from(host).unwrap_or(0)
 }
 
-/// Databases of a world.
+/// The database-related parameters of a run.
 #[derive(Clone, Debug)]
 pub struct DatabasePlan {
-    /// How much a copy takes at once.
+    /// The batch, queue and retention limits of shards.
     pub limits: ShardLimits,
-    /// How much of a log it keeps in memory.
+    /// How much of each shard log is kept in memory.
     pub window: Window,
-    /// A call of an engine takes at least so many microseconds.
+    /// The minimum duration of an engine call, in microseconds.
     pub call_min_us: u64,
-    /// And mostly at most so many.
+    /// The maximum normal duration of an engine call, in microseconds.
     pub call_max_us: u64,
-    /// In a million, a call takes up to a second.
+    /// The probability that a call takes up to a second longer, in parts per million.
     pub hiccup_ppm: u32,
-    /// In a million, a call fails.
+    /// The probability that a call fails, in parts per million.
     pub fail_ppm: u32,
-    /// Between two faults of engines on average, in milliseconds; 0: there are none.
+    /// The mean interval between scheduled engine faults in milliseconds, or 0 for none.
     pub fault_every_ms: u64,
-    /// By [`DatabasePlan::FAULTS`].
+    /// The relative weights of [`DatabasePlan::FAULTS`].
     pub fault_weights: [u32; DatabasePlan::FAULTS.len()],
-    /// Between two orders on average, in milliseconds; 0: only the databases are made.
+    /// The mean interval between operator requests in milliseconds, or 0 to only create the initial
+    /// databases.
     pub order_every_ms: u64,
-    /// By [`DatabasePlan::ORDERS`].
+    /// The relative weights of [`DatabasePlan::ORDERS`].
     pub order_weights: [u32; DatabasePlan::ORDERS.len()],
-    /// What the databases are like that are made at the beginning.
+    /// The rules of the initial databases.
     pub databases: Vec<DatabaseRules>,
-    /// Who uses them.
+    /// The direct clients.
     pub clients: Vec<ClientPlan>,
-    /// Who is by itself at first.
+    /// The hosts that start isolated.
     pub loners: Vec<Loner>,
-    /// Between two backups or restores on average, in milliseconds; 0: there are none.
+    /// The mean interval between backups or restores in milliseconds, or 0 for none.
     pub restore_every_ms: u64,
-    /// Between two processes on average that are to die while a copy takes the place of another, in
-    /// milliseconds; 0: there are none.
+    /// The mean interval between crashes aimed at the replacement of a copy in milliseconds, or 0
+    /// for none.
     pub swap_crash_every_ms: u64,
-    /// Between two orders to bring a copy up to date on average, in milliseconds; 0: there are none.
+    /// The mean interval between resync requests in milliseconds, or 0 for none.
     pub sync_every_ms: u64,
 }
 
 impl DatabasePlan {
-    /// The kinds of faults of engines.
+    /// The kinds of engine faults.
     pub const FAULTS: [&'static str; 4] = ["full", "slow-engine", "hung-engine", "rot"];
-    /// The kinds of orders.
+    /// The kinds of operator requests.
     pub const ORDERS: [&'static str; 7] =
         ["create", "drop", "configure", "add-shard", "drop-shard", "set-owner", "set-offline"];
 
-    /// One database with every default and one client of each kind.
+    /// A plan with one default database, one client per workload, and no faults.
     #[must_use]
     pub fn calm() -> Self {
         let client = |work| ClientPlan {
@@ -149,8 +152,7 @@ impl DatabasePlan {
         }
     }
 
-    /// The same in a world in which some are by themselves at first, and have databases of their own
-    /// and clients there.
+    /// Adds hosts that start isolated, each with its own database and clients.
     #[must_use]
     pub(super) fn with_loners(mut self, dice: &mut Dice, hosts: &[HostPlan], safety: u64) -> Self {
         let usual = hosts.first().map(|host| host.credentials);
@@ -189,7 +191,7 @@ impl DatabasePlan {
     }
 }
 
-/// Two worlds in three have databases.
+/// Draws the database plan. Two runs in three have one.
 pub(super) fn draw(dice: &mut Dice, hosts: &[HostPlan]) -> Option<DatabasePlan> {
     if dice.one_in(3) {
         return None;
@@ -210,7 +212,7 @@ pub(super) fn draw(dice: &mut Dice, hosts: &[HostPlan]) -> Option<DatabasePlan> 
     fault_weights.iter_mut().for_each(|weight| *weight = maybe(dice, 10));
     let mut order_weights = [0; DatabasePlan::ORDERS.len()];
     for (kind, weight) in DatabasePlan::ORDERS.iter().zip(&mut order_weights) {
-        // What ends the work of clients is kept rare.
+        // Keep requests rare that would end the clients' workload.
         let max = if matches!(*kind, "drop" | "drop-shard") { 2 } else { 10 };
         *weight = maybe(dice, max);
     }
@@ -242,13 +244,13 @@ pub(super) fn draw(dice: &mut Dice, hosts: &[HostPlan]) -> Option<DatabasePlan> 
     })
 }
 
-/// Logs of which little is in memory, and which are soon cut: in so short a run the usual bounds
-/// would never be reached.
+/// Draws small log windows and retention limits, because a short run would never reach the
+/// defaults.
 fn short_logs(dice: &mut Dice, limits: ShardLimits) -> (ShardLimits, Window) {
     let usual = Window::default();
     let entries_max = dice.pick(&[1, 3, 10, usual.entries_max]);
     let window = Window { entries_max, ..usual };
-    // An entry takes some hundred bytes.
+    // An entry is a few hundred bytes.
     let retain_bytes = dice.pick(&[0, 400, 4_000, limits.retain_bytes]);
     let retain_age = dice.pick(&[Duration::ZERO, Duration::from_secs(1), Duration::from_secs(5)]);
     let retain_bytes_max = dice.pick(&[1_000, 10_000, limits.retain_bytes_max]).max(retain_bytes);
@@ -267,7 +269,7 @@ fn short_logs(dice: &mut Dice, limits: ShardLimits) -> (ShardLimits, Window) {
 
 fn clients(dice: &mut Dice, databases: &[DatabaseRules]) -> Vec<ClientPlan> {
     let count = dice.pick(&[1, 2, 3, 4, 6]);
-    // All clients together ask some five to forty times a second.
+    // All clients together send about 5 to 40 requests per second.
     let pace = dice.pick(&[25, 50, 100, 200]) * count;
     let one = |_| {
         let database = dice.index(databases.len());
@@ -296,7 +298,8 @@ fn quorum(dice: &mut Dice) -> QuorumRule {
     dice.pick(&[QuorumRule::Majority, QuorumRule::Majority, QuorumRule::All, count])
 }
 
-/// Some of the names, in any order; with the mark, or without.
+/// Draws a placement: some of the server names in random order, optionally followed by the rule for
+/// new nodes.
 fn places(dice: &mut Dice, names: &[String]) -> Vec<PlaceRule> {
     let mut left = names.to_vec();
     let mut places = Vec::new();
@@ -324,7 +327,7 @@ fn owner(dice: &mut Dice, places: &[PlaceRule]) -> Option<String> {
     Some(named[dice.index(named.len())].clone())
 }
 
-/// The rules of one shard.
+/// Draws the rules of one shard.
 pub(super) fn shard_rules(dice: &mut Dice, hosts: &[HostPlan]) -> ShardRules {
     let names = names(hosts);
     let places = (!dice.one_in(3)).then(|| places(dice, &names));
@@ -333,7 +336,7 @@ pub(super) fn shard_rules(dice: &mut Dice, hosts: &[HostPlan]) -> ShardRules {
     ShardRules { places, owner, write_quorum, ..ShardRules::default() }
 }
 
-/// The rules of a database: often the usual ones.
+/// Draws the rules of a database. A third of the time they are the defaults.
 pub(super) fn rules(dice: &mut Dice, hosts: &[HostPlan]) -> DatabaseRules {
     if dice.one_in(3) {
         return DatabaseRules::default();

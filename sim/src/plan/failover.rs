@@ -1,4 +1,5 @@
-//! Which worlds have clients that go on with another server when one is gone, and what they are like.
+//! The plan for failover clients, which run the real client state machine over simulated
+//! connections.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,51 +12,51 @@ use super::{DatabasePlan, HostPlan, maybe};
 use crate::network::MS;
 use crate::random::Dice;
 
-/// How long sessions live at least where clients wait for what comes of them: networks are slow.
+/// The minimum session lifetime in runs with failover clients, chosen to allow for slow networks.
 const SESSIONS_LIVE: Duration = Duration::from_secs(1);
 
-/// What a failover client does.
+/// The workload of a failover client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Task {
-    /// Reads registers, sets them, and sets them if they hold a value.
+    /// Reads, writes and compare-and-swaps registers.
     Registers,
-    /// Adds keys that were never used before.
+    /// Inserts unique keys.
     Appends,
-    /// Adds to a counter.
+    /// Increments a counter.
     Counts,
-    /// Moves money between accounts and counts it.
+    /// Transfers money between accounts and reads all balances.
     Bank,
 }
 
-/// A process with a client's machine of its own.
+/// An application process with its own failover client.
 #[derive(Clone, Debug)]
 pub struct AppPlan {
-    /// What it does.
+    /// The application's workload.
     pub task: Task,
-    /// In which database.
+    /// The number of its database.
     pub database: u8,
-    /// In which shard.
+    /// The name of its shard.
     pub shard: &'static str,
-    /// Between two requests on average, in milliseconds.
+    /// The mean interval between requests, in milliseconds.
     pub every_ms: u64,
-    /// How long a request may take, in milliseconds: one of these.
+    /// Two request timeouts in milliseconds. Each request picks one at random.
     pub timeouts_ms: [u64; 2],
-    /// So many requests may be under way at once.
+    /// The maximum number of requests that the application has in flight.
     pub at_once: usize,
-    /// How it reads.
+    /// Two read consistency levels. Each read picks one at random.
     pub readings: [Reading; 2],
-    /// Which server is asked.
+    /// The strategy for choosing a server.
     pub strategy: Strategy,
-    /// The data centre that it says it is in.
+    /// The data center that the client is configured with.
     pub data_center: Option<&'static str>,
-    /// The hosts whose addresses it is given.
+    /// The hosts whose addresses the client starts with.
     pub seeds: Vec<usize>,
-    /// The host beside which it stands: what cuts that off cuts it off. `None`: no partition of the
-    /// nodes concerns it.
+    /// The host whose partitions also apply to this client, or `None` if partitions between nodes
+    /// do not affect it.
     pub beside: Option<usize>,
-    /// When it starts, in nanoseconds.
+    /// The start time in nanoseconds.
     pub start_at: u64,
-    /// Requests that its machine takes.
+    /// The maximum number of requests that the client accepts at once.
     pub requests_max: usize,
     /// [`quorate_core::client::ClientConfig::ping`].
     pub ping: Duration,
@@ -63,39 +64,41 @@ pub struct AppPlan {
     pub silence: Duration,
     /// [`quorate_core::client::ClientConfig::retry_max`].
     pub retry_max: Duration,
-    /// How many millionths its clock runs too fast or too slow.
+    /// The drift of its clock in parts per million.
     pub drift_ppm: i32,
-    /// No server knows its user.
+    /// Whether the client authenticates as a user that no server knows.
     pub stranger: bool,
 }
 
-/// The failover clients of a world, and what happens to them.
+/// The failover clients of a run and their faults.
 #[derive(Clone, Debug)]
 pub struct FailoverPlan {
     /// The clients.
     pub apps: Vec<AppPlan>,
-    /// Between two faults of theirs on average, in milliseconds; 0: there are none.
+    /// The mean interval between client faults in milliseconds, or 0 for none.
     pub fault_every_ms: u64,
-    /// By [`FailoverPlan::FAULTS`].
+    /// The relative weights of [`FailoverPlan::FAULTS`].
     pub fault_weights: [u32; FailoverPlan::FAULTS.len()],
-    /// In a million messages, the connection breaks.
+    /// The probability that sending a message breaks the connection, in parts per million.
     pub reset_ppm: u32,
-    /// In a million messages, it comes up to a second late.
+    /// The probability that a message is delayed by up to a second, in parts per million.
     pub late_ppm: u32,
-    /// In a million connections that a client closes, what is on its way reaches it all the same.
+    /// The probability that a connection still delivers in-flight messages after the client closes
+    /// it, in parts per million.
     pub after_close_ppm: u32,
-    /// A register takes so many requests, then the next one is used: histories stay short.
+    /// The number of operations on a register before clients move to the next, which keeps
+    /// histories short.
     pub register_max: usize,
-    /// Databases, by number, whose reads are as configured linearizable all the time.
+    /// The numbers of the databases whose default reads are linearizable throughout the run.
     pub linearizable: Vec<u8>,
 }
 
 impl FailoverPlan {
-    /// The kinds of faults.
+    /// The kinds of client faults.
     pub const FAULTS: [&'static str; 5] =
         ["client-cut", "client-deaf", "client-mute", "client-resets", "client-clock"];
 
-    /// A client of each kind, with the usual times, and no fault of theirs.
+    /// A plan with clients for every workload, default timeouts and no client faults.
     #[must_use]
     pub fn calm(hosts: usize) -> Self {
         let usual = ClientConfig::new(Vec::new());
@@ -133,11 +136,11 @@ impl FailoverPlan {
         }
     }
 
-    /// Draws the clients of a world, and changes what its databases are like to fit.
+    /// Draws the failover clients and adjusts the database plan to suit them.
     #[must_use]
     pub(super) fn draw(dice: &mut Dice, plan: &mut DatabasePlan, hosts: &[HostPlan]) -> Self {
-        // Where the content is replaced, or databases change, histories of registers are not judged:
-        // half of the worlds have none of that.
+        // Register histories cannot be checked across restores or database changes, so half of the
+        // runs have neither.
         if dice.one_in(2) {
             plan.restore_every_ms = 0;
             for (kind, weight) in DatabasePlan::ORDERS.iter().zip(&mut plan.order_weights) {
@@ -151,7 +154,8 @@ impl FailoverPlan {
                 .iter()
                 .zip(&plan.order_weights)
                 .any(|(kind, weight)| matches!(*kind, "drop" | "configure") && *weight > 0);
-        // One that ends before a request can come to it is of no use to anybody who waits for answers.
+        // A session that expires before its first request arrives would let clients make no
+        // progress.
         let limits = &mut plan.limits;
         limits.session_time_to_live = limits.session_time_to_live.max(SESSIONS_LIVE);
         let mut linearizable = Vec::new();

@@ -1,4 +1,4 @@
-//! The hosts of a world and what their nodes are told.
+//! The hosts of a run and the configuration of their nodes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,14 +9,15 @@ use quorate_core::configuration::{AutoRemove, Defaults, Registration, Role};
 use crate::network::{MS, address};
 use crate::random::{Dice, Stream};
 
-/// What two nodes must have in common to talk.
+/// The settings that must match for two nodes to connect. Only equality matters, so each is a
+/// number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Credentials {
-    /// Which group name.
+    /// Identifies the group name.
     pub group: u8,
-    /// Which password.
+    /// Identifies the password.
     pub password: u8,
-    /// Which encryption settings.
+    /// Identifies the encryption settings.
     pub encryption: u8,
 }
 
@@ -28,46 +29,46 @@ impl Credentials {
     }
 }
 
-/// What a node knows at its start of where it is reached.
+/// How a starting node learns its own address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Whereabouts {
-    /// An operator has told it.
+    /// An operator configured the address.
     Told,
-    /// It has chosen among its host's addresses, and rightly.
+    /// The node detects the correct address among its host's interfaces.
     Found,
-    /// Its host has no address yet: it learns so long after each start where it is reached.
+    /// The host has no address yet. The node learns it this many nanoseconds after each start.
     Late(u64),
 }
 
-/// One host.
+/// The plan for one host.
 #[derive(Clone, Debug)]
 pub struct HostPlan {
-    /// Its place.
+    /// The host's index.
     pub place: usize,
-    /// The name its node is told to bear.
+    /// The configured server name, or `None` to derive it from the node id.
     pub name: Option<String>,
-    /// When it starts first; `None`: only as the clone of another.
+    /// The time of its first start, or `None` for a spare host that only runs a cloned directory.
     pub start_at: Option<u64>,
     /// Whether it uses multicast.
     pub multicast: bool,
-    /// Its member list.
+    /// The configured seed addresses.
     pub seeds: Vec<SocketAddr>,
     /// If set, `seeds` come from a provider that fails for this many nanoseconds after each start.
     pub provider_outage: Option<u64>,
-    /// Whether its node knows where it is reached.
+    /// How the node learns its own address.
     pub whereabouts: Whereabouts,
-    /// What it authenticates with.
+    /// The credentials that it authenticates with.
     pub credentials: Credentials,
-    /// Whether a node that left in good order is started again in the end.
+    /// Whether the node is restarted after a graceful shutdown.
     pub returns_after_leaving: bool,
-    /// Whether a stale directory is replaced by a new one.
+    /// Whether a directory that is rejected as stale is replaced by an empty one.
     pub renews_stale: bool,
-    /// Until then it runs an older release, in nanoseconds; 0: never.
+    /// The time in nanoseconds until which it runs an older release, or 0 if it never does.
     pub upgraded_at: u64,
 }
 
 impl HostPlan {
-    /// A host with every default.
+    /// A host with default settings.
     #[must_use]
     pub fn plain(place: usize) -> Self {
         Self {
@@ -90,27 +91,27 @@ impl fmt::Display for HostPlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "host {} '{}'", self.place, self.name.as_deref().unwrap_or("(by id)"))?;
         match self.start_at {
-            Some(at) => write!(f, " from {} ms", at / MS)?,
-            None => write!(f, " as a clone")?,
+            Some(at) => write!(f, " starts at {} ms", at / MS)?,
+            None => write!(f, " spare for clones")?,
         }
         let Credentials { group, password, encryption } = self.credentials;
         write!(f, " group {group} password {password} encryption {encryption}")?;
         write!(f, " multicast {} seeds {:?}", self.multicast, self.seeds)?;
-        write!(f, " whereabouts {:?}", self.whereabouts)?;
+        write!(f, " address {:?}", self.whereabouts)?;
         if let Some(outage) = self.provider_outage {
             write!(f, " provider outage {} ms", outage / MS)?;
         }
         match self.upgraded_at {
             0 => Ok(()),
-            at => write!(f, " of an older release until {} ms", at / MS),
+            at => write!(f, " older release until {} ms", at / MS),
         }
     }
 }
 
-/// Hosts that hold nothing until a disk is copied to them.
+/// The number of spare hosts, which stay empty until a directory is cloned to them.
 const SPARES: usize = 2;
 
-/// How nodes find each other in this world.
+/// How the nodes of a run discover each other.
 #[derive(Clone, Copy)]
 enum Finding {
     Multicast,
@@ -119,13 +120,13 @@ enum Finding {
     Mixed,
 }
 
-/// Sizes that are not usual: alone, a pair, and more than anybody is likely to have.
+/// Occasionally draws an unusual cluster size: one or two hosts, or ten and more.
 fn unusual(seed: u64) -> Option<usize> {
     let mut dice = Dice::new(seed ^ 0x512e, Stream::Plan);
     dice.one_in(12).then(|| dice.pick(&[1, 2, 2, 10, 12, 15]))
 }
 
-/// In some worlds addresses are chosen by operators, in some they come late.
+/// In some runs, addresses are configured explicitly or become known late.
 fn place(seed: u64, hosts: &mut [HostPlan]) {
     let mut dice = Dice::new(seed ^ 0xadd7, Stream::Plan);
     let (told, late) = (dice.one_in(4), dice.one_in(4));
@@ -138,7 +139,7 @@ fn place(seed: u64, hosts: &mut [HostPlan]) {
     }
 }
 
-/// In some worlds, complete member lists come from a discovery provider that fails at first.
+/// In some runs, complete seed lists come from a discovery provider that fails at first.
 fn provider_outages(seed: u64, hosts: &mut [HostPlan]) {
     let mut dice = Dice::new(seed ^ 0xd15c, Stream::Plan);
     if !dice.one_in(6) {
@@ -149,7 +150,7 @@ fn provider_outages(seed: u64, hosts: &mut [HostPlan]) {
     }
 }
 
-/// In some worlds servers get a newer release one after the other, while everything else happens.
+/// In some runs, servers undergo a rolling upgrade while faults are injected.
 pub(super) fn upgrade(seed: u64, hosts: &mut [HostPlan], safety: u64) {
     let mut dice = Dice::new(seed ^ 0x0bde, Stream::Plan);
     if !dice.one_in(4) {
@@ -179,7 +180,7 @@ pub(super) fn draw(seed: u64, dice: &mut Dice) -> Vec<HostPlan> {
         let is_late = late && place >= 2 && dice.one_in(3);
         let range = if is_late { 20_000 } else { spread };
         host.start_at = Some(dice.below(range * MS));
-        // Member lists name the spare hosts too: who lists hosts lists all of them.
+        // Seed lists are complete, so they include the spare hosts.
         let seeds = || (0..count + SPARES).map(address).collect();
         (host.multicast, host.seeds) = match finding {
             Finding::Multicast => (true, Vec::new()),
@@ -205,7 +206,7 @@ pub(super) fn draw(seed: u64, dice: &mut Dice) -> Vec<HostPlan> {
     hosts
 }
 
-/// Mostly each has its own name; at times two are told the same, or some are named by their ids.
+/// Occasionally gives two hosts the same name, or leaves a host without one.
 fn names(dice: &mut Dice, hosts: &mut [HostPlan]) {
     if dice.one_in(8) {
         let (one, other) = (dice.index(hosts.len()), dice.index(hosts.len()));
@@ -217,7 +218,7 @@ fn names(dice: &mut Dice, hosts: &mut [HostPlan]) {
     }
 }
 
-/// Two hosts that hold nothing until a disk is copied to them.
+/// Adds the spare hosts.
 fn spares(dice: &mut Dice, hosts: &mut Vec<HostPlan>) {
     for _ in 0..SPARES {
         let of = dice.index(hosts.len());
@@ -256,7 +257,7 @@ mod tests {
     use crate::plan::Plan;
 
     #[test]
-    fn worlds_are_of_one_host_to_fifteen() {
+    fn runs_have_one_to_fifteen_hosts() {
         let started = |seed| {
             let hosts = Plan::of(seed).hosts;
             hosts.iter().filter(|host| host.start_at.is_some()).count()

@@ -1,6 +1,7 @@
-//! What a seed means: which hosts there are, which faults exist at all, and how often they happen.
+//! The plan of a run, generated from its seed: the hosts, the enabled kinds of faults, and their
+//! rates.
 //!
-//! Everything is drawn before the world begins, from the stream of the plan; `--verbose` prints it.
+//! The whole plan is drawn before the run starts. `--verbose` prints it.
 
 mod action;
 mod aimed;
@@ -34,66 +35,68 @@ use quorate_core::{Limits, Timings};
 use crate::network::MS;
 use crate::random::{Dice, Stream};
 
-/// Rates and delays of the network. Chances in parts per million.
+/// The delays and fault rates of the network. Probabilities are in parts per million.
 #[derive(Clone, Debug)]
 pub struct NetworkPlan {
-    /// The shortest usual delay between two hosts, in microseconds.
+    /// The minimum base delay between two hosts, in microseconds.
     pub delay_min_us: u64,
-    /// The longest.
+    /// The maximum base delay between two hosts, in microseconds.
     pub delay_max_us: u64,
-    /// How much longer than usual a delay may be.
+    /// The maximum jitter, as a percentage of the base delay.
     pub jitter_percent: u32,
-    /// A datagram is lost, per receiver.
+    /// The probability that a datagram is lost, per receiver.
     pub loss_ppm: u32,
-    /// It comes twice.
+    /// The probability that a datagram is duplicated.
     pub double_ppm: u32,
-    /// It comes up to 50 ms late.
+    /// The probability that a datagram is delayed by up to 50 ms.
     pub reorder_ppm: u32,
-    /// It is changed, cut or replaced by noise.
+    /// The probability that a datagram is corrupted, truncated or replaced by noise.
     pub mangle_ppm: u32,
-    /// An old one comes once more, up to 10 s later.
+    /// The probability that an old datagram is replayed, up to 10 s later.
     pub replay_ppm: u32,
-    /// A packet of a stream is sent again after 0.2 to 1 s, and what follows waits for it.
+    /// The probability that a stream packet needs a retransmission, which delays it and its
+    /// successors by 0.2 to 1 s.
     pub retransmit_ppm: u32,
-    /// A dial comes to nothing.
+    /// The probability that a dial fails.
     pub dial_fail_ppm: u32,
-    /// How long a stream that gets nothing through is kept, in milliseconds.
+    /// The time after which a blocked stream is reset, in milliseconds.
     pub give_up_ms: u64,
 }
 
 impl NetworkPlan {
-    /// How long a message is on its way at most where nothing makes a host slow, in microseconds.
+    /// The maximum latency of a message in the absence of faults, in microseconds.
     #[must_use]
     pub fn way_max_us(&self) -> u64 {
         self.delay_max_us * u64::from(100 + self.jitter_percent) / 100
     }
 }
 
-/// Disks.
+/// The latencies and fault rates of the disks.
 #[derive(Clone, Debug)]
 pub struct DiskPlan {
-    /// A sync takes at least so many microseconds.
+    /// The minimum duration of a sync, in microseconds.
     pub sync_min_us: u64,
-    /// And mostly at most so many.
+    /// The maximum normal duration of a sync, in microseconds.
     pub sync_max_us: u64,
-    /// In a million, a sync takes up to a second.
+    /// The probability that a sync takes up to a second longer, in parts per million.
     pub hiccup_ppm: u32,
-    /// A process dies while the outputs of one input are carried out, in a million inputs.
+    /// The probability per input that a process crashes partway through the outputs, in parts per
+    /// million.
     pub die_ppm: u32,
 }
 
-/// Clocks.
+/// The inaccuracy of clocks and timers.
 #[derive(Clone, Debug)]
 pub struct ClockPlan {
-    /// How many millionths clocks may run too fast or too slow.
+    /// The maximum clock drift in either direction, in parts per million.
     pub drift_ppm: u32,
-    /// How late timers may fire, in microseconds.
+    /// The maximum delay with which a timer fires, in microseconds.
     pub lateness_us: u64,
 }
 
 impl ClockPlan {
-    /// How late the timer fires that is due then, both in nanoseconds. It follows from the time, so that
-    /// asking again draws nothing.
+    /// The delay with which a timer set for `due` fires, in nanoseconds. It is a hash of `due`, so
+    /// repeated calls agree and consume no randomness.
     #[must_use]
     pub fn lateness(&self, due: u64) -> u64 {
         let spread = due.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
@@ -101,12 +104,12 @@ impl ClockPlan {
     }
 }
 
-/// How likely each kind of fault is among all; 0: there is none of it.
+/// The frequency and mix of scheduled faults.
 #[derive(Clone, Debug)]
 pub struct FaultPlan {
-    /// Between two faults on average, in milliseconds.
+    /// The mean interval between faults, in milliseconds.
     pub every_ms: u64,
-    /// By [`FaultPlan::KINDS`].
+    /// The relative weights of [`FaultPlan::KINDS`]. A weight of 0 disables that kind.
     pub weights: [u32; FaultPlan::KINDS.len()],
 }
 
@@ -134,37 +137,38 @@ impl FaultPlan {
     ];
 }
 
-/// What operators do.
+/// The frequency and mix of cluster-level operator requests.
 #[derive(Clone, Debug)]
 pub struct WorkloadPlan {
-    /// Between two orders on average, in milliseconds; 0: nobody does anything.
+    /// The mean interval between requests in milliseconds, or 0 for none.
     pub every_ms: u64,
-    /// By [`WorkloadPlan::KINDS`].
+    /// The relative weights of [`WorkloadPlan::KINDS`].
     pub weights: [u32; WorkloadPlan::KINDS.len()],
 }
 
 impl WorkloadPlan {
-    /// The kinds of orders.
+    /// The kinds of operator requests.
     pub const KINDS: [&'static str; 6] =
         ["remove", "set-role", "set-registration", "create-database", "drop-database", "stop"];
 }
 
-/// All of it.
+/// All parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Of which seed.
+    /// The seed of the run.
     pub seed: u64,
-    /// The hosts, those that start later or only as clones included.
+    /// The hosts, including late starters and spares.
     pub hosts: Vec<HostPlan>,
-    /// All durations of the nodes.
+    /// The timeouts and intervals of the nodes.
     pub timings: Timings,
-    /// How much is sent and kept at once.
+    /// The Raft batch and snapshot limits of the nodes.
     pub limits: Limits,
-    /// What a founder's file says.
+    /// The cluster defaults with which a node bootstraps.
     pub defaults: Defaults,
-    /// How long faults go on, in nanoseconds.
+    /// The time in nanoseconds at which faults stop and the fault-free phase begins.
     pub safety: u64,
-    /// Two sides that cannot see each other at first, and until when.
+    /// A partition that exists from the start: the bit mask of one side, and the time at which it
+    /// heals.
     pub apart: Option<(u32, u64)>,
     /// The network.
     pub network: NetworkPlan,
@@ -174,33 +178,33 @@ pub struct Plan {
     pub clocks: ClockPlan,
     /// The faults.
     pub faults: FaultPlan,
-    /// Between two partitions of more than one cut, or of whoever leads, on average, in milliseconds; 0: there
-    /// are none.
+    /// The mean interval between shaped partitions (ring, bridge, swizzle or isolated leader) in
+    /// milliseconds, or 0 for none.
     pub shape_every_ms: u64,
-    /// Between two times that entries of a log become unreadable on average, in milliseconds; 0: never.
+    /// The mean interval between log corruptions in milliseconds, or 0 for none.
     pub log_rot_every_ms: u64,
-    /// Between two copies that come to lie in the place of another on average, in milliseconds; 0: none do.
+    /// The mean interval between misplaced copies in milliseconds, or 0 for none.
     pub misplace_every_ms: u64,
-    /// Between two that lie in ambush on average, in milliseconds; 0: nobody does.
+    /// The mean interval between triggers on coverage marks in milliseconds, or 0 for none.
     pub ambush_every_ms: u64,
-    /// The operators.
+    /// The cluster-level operator requests.
     pub workload: WorkloadPlan,
-    /// Databases, their engines and clients; `None`: nodes hold no copies.
+    /// The databases, engines and direct clients, or `None` if nodes hold no copies.
     pub databases: Option<DatabasePlan>,
-    /// Clients that go on with another server when one is gone; only where there are databases.
+    /// The failover clients. Requires databases.
     pub failover: Option<FailoverPlan>,
     /// How clusters with conflicting databases merge.
     pub merges: MergePlan,
-    /// What happens besides what is drawn: for tests.
+    /// Actions that tests add to the generated schedule.
     pub script: Vec<Due>,
-    /// Clients that ask for nothing.
+    /// The indexes of direct clients that send no requests.
     pub idle_clients: BTreeSet<usize>,
-    /// All faults and orders; `None`: they are drawn.
+    /// An explicit schedule, or `None` to generate one.
     pub schedule: Option<Vec<Due>>,
 }
 
 impl Plan {
-    /// What `seed` means.
+    /// Generates the plan for `seed`.
     #[must_use]
     pub fn of(seed: u64) -> Self {
         let mut dice = Dice::new(seed, Stream::Plan);
@@ -239,7 +243,7 @@ impl Plan {
         if syncs.one_in(6)
             && let Some(plan) = &mut databases
         {
-            // An answer takes some twenty bytes.
+            // A stored reply is about twenty bytes.
             plan.limits.session_bytes_max = syncs.pick(&[0, 10, 50, 200]);
         }
         let mut sessions = Dice::new(seed ^ 0x5e55, Stream::Sessions);
@@ -258,7 +262,7 @@ impl Plan {
             plan.apps.push(AppPlan { stranger: true, ..like });
         }
         if databases.as_ref().is_some_and(|plan| !plan.loners.is_empty()) {
-            // Who waits for others founds nothing by itself.
+            // An isolated host cannot bootstrap if it has to wait for other servers.
             defaults.expect = 0;
         }
         let mut shapes = Dice::new(seed ^ 0x5a9e, Stream::Plan);
@@ -296,38 +300,38 @@ impl Plan {
         }
     }
 
-    /// The hosts that start by themselves; the others only hold copies of disks.
+    /// The hosts that start on their own, that is, all but the spares.
     pub fn starting(&self) -> impl Iterator<Item = &HostPlan> {
         self.hosts.iter().filter(|host| host.start_at.is_some())
     }
 
-    /// The clients that ask nodes.
+    /// The direct clients.
     #[must_use]
     pub fn clients(&self) -> &[ClientPlan] {
         self.databases.as_ref().map_or(&[], |databases| &databases.clients)
     }
 
-    /// The clients that fail over.
+    /// The failover clients.
     #[must_use]
     pub fn apps(&self) -> &[AppPlan] {
         self.failover.as_ref().map_or(&[], |failover| &failover.apps)
     }
 
-    /// The same with one database of every default, and a client of each kind.
+    /// Adds one default database and a direct client for each workload.
     #[must_use]
     pub fn with_database(mut self) -> Self {
         self.databases = Some(DatabasePlan::calm());
         self
     }
 
-    /// The same with a failover client of each kind, which know all hosts.
+    /// Adds failover clients for every workload, which know all hosts.
     #[must_use]
     pub fn with_failover(mut self) -> Self {
         self.failover = Some(FailoverPlan::calm(self.hosts.len()));
         self
     }
 
-    /// Five hosts and no fault at all: for measuring.
+    /// A plan with default settings and no faults, for tests and benchmarks.
     #[must_use]
     pub fn calm(seed: u64, hosts: usize, safety_ms: u64) -> Self {
         let mut plan = Self::of(seed);
@@ -363,8 +367,10 @@ impl Plan {
     }
 }
 
-/// Each seed has half of the faults, so that they meet in all combinations, and rare ones are not
-/// always drowned by common ones.
+/// Returns 0 half of the time and otherwise a value from 1 to `max`.
+///
+/// This is swarm testing: each seed enables about half of the faults, so that all combinations
+/// occur and common faults do not always mask rare ones.
 fn maybe(dice: &mut Dice, max: u32) -> u32 {
     if dice.one_in(2) { 0 } else { u32::try_from(dice.between(1, u64::from(max))).unwrap_or(0) }
 }
@@ -377,8 +383,8 @@ fn timings(dice: &mut Dice) -> Timings {
     Timings { max_no_heartbeat, pause, leave, ..usual }
 }
 
-/// Small limits bring about in a short run what large ones do in a long one: entries that are
-/// acknowledged one by one, full windows, snapshots.
+/// Draws small limits, so that short runs also exercise single-entry appends, full replication
+/// windows and snapshots.
 fn limits(dice: &mut Dice) -> Limits {
     let usual = Limits::default();
     Limits {
@@ -390,7 +396,7 @@ fn limits(dice: &mut Dice) -> Limits {
 }
 
 fn network(dice: &mut Dice) -> NetworkPlan {
-    // A local network, a slow one, or one between cities.
+    // A fast LAN, a slow LAN, or a WAN.
     let (delay_min_us, delay_max_us) =
         dice.pick(&[(50, 500), (50, 500), (500, 5_000), (2_000, 40_000)]);
     NetworkPlan {
@@ -428,7 +434,8 @@ fn clocks(dice: &mut Dice) -> ClockPlan {
 fn faults(dice: &mut Dice) -> FaultPlan {
     let mut weights = [0; FaultPlan::KINDS.len()];
     for (kind, weight) in FaultPlan::KINDS.iter().zip(&mut weights) {
-        // What ends a directory for good is kept rare: else every cluster would end with it.
+        // Keep faults that retire a directory rare. Otherwise most clusters would eventually lose
+        // their quorum.
         let max = match *kind {
             "wipe" | "clone" => 4,
             "restore" => 12,
@@ -448,7 +455,7 @@ fn workload(dice: &mut Dice) -> WorkloadPlan {
     }
     let every_ms = match dice.below(6) {
         0 | 1 => 0,
-        // So much that logs are compacted and snapshots are needed.
+        // Enough requests to force compaction and snapshot transfers.
         2 => dice.between(10, 60),
         _ => dice.between(200, 5_000),
     };
@@ -462,7 +469,11 @@ impl fmt::Display for Plan {
             writeln!(f, "  {host}")?;
         }
         if let Some((side, until)) = self.apart {
-            writeln!(f, "  hosts {side:#b} are apart from the others until {} ms", until / MS)?;
+            writeln!(
+                f,
+                "  hosts {side:#b} are partitioned from the others until {} ms",
+                until / MS
+            )?;
         }
         writeln!(f, "  {:?}", self.timings)?;
         writeln!(f, "  {:?}", self.limits)?;
@@ -473,10 +484,10 @@ impl fmt::Display for Plan {
         write!(f, "  a fault every {} ms:", self.faults.every_ms)?;
         list(f, &FaultPlan::KINDS, &self.faults.weights)?;
         writeln!(f, "  a shaped partition every {} ms", self.shape_every_ms)?;
-        writeln!(f, "  entries of a log that rot every {} ms", self.log_rot_every_ms)?;
-        writeln!(f, "  a copy in the place of another every {} ms", self.misplace_every_ms)?;
-        writeln!(f, "  somebody in ambush every {} ms", self.ambush_every_ms)?;
-        write!(f, "  an order every {} ms:", self.workload.every_ms)?;
+        writeln!(f, "  a log corruption every {} ms", self.log_rot_every_ms)?;
+        writeln!(f, "  a misplaced copy every {} ms", self.misplace_every_ms)?;
+        writeln!(f, "  a trigger on a coverage mark every {} ms", self.ambush_every_ms)?;
+        write!(f, "  an operator request every {} ms:", self.workload.every_ms)?;
         list(f, &WorkloadPlan::KINDS, &self.workload.weights)?;
         match &self.databases {
             Some(databases) => writeln!(f, "  {databases:?}")?,

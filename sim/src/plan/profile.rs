@@ -1,4 +1,4 @@
-//! Which kinds of faults a campaign is about.
+//! Fault profiles, which focus a run on one category of faults.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,27 +9,27 @@ use super::case::calm;
 use super::{DatabasePlan, FailoverPlan, FaultPlan, Plan, WorkloadPlan};
 use crate::random::{Dice, Stream};
 
-/// What the faults of a run are about. Whatever else a seed draws stays as it is.
+/// The category of faults in a run. The rest of the seed's plan is unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Profile {
-    /// Processes that die, are killed in the midst of a write or a swap, or stand still.
+    /// Process crashes, including during writes and copy replacements, and pauses.
     Crash,
-    /// Cuts of every shape, slow links, and whatever a network does to packets.
+    /// Partitions of all shapes, slow links and packet-level faults.
     Partition,
-    /// Disks that are lost, full, slow, damaged, put back or copied; crashes beside it.
+    /// Lost, full, slow, corrupt, rolled-back and cloned disks, plus crashes.
     Disk,
-    /// Servers that come, go, and change what they are; databases that do.
+    /// Servers that join, leave and change roles, and changes to databases.
     Churn,
-    /// Clients that go on with another server, and what keeps them from it.
+    /// Failover clients and the faults that affect them.
     Client,
-    /// Each seed draws which faults there are at all.
+    /// Each seed enables a random subset of all faults.
     #[default]
     Swarm,
 }
 
 impl Profile {
-    /// All of them, with their names.
+    /// All profiles with their names.
     pub const ALL: [(Self, &'static str); 6] = [
         (Self::Crash, "crash"),
         (Self::Partition, "partition"),
@@ -39,7 +39,7 @@ impl Profile {
         (Self::Swarm, "swarm"),
     ];
 
-    /// What `seed` means in it.
+    /// Generates the plan for `seed` under this profile.
     #[must_use]
     pub fn plan(self, seed: u64) -> Plan {
         let mut plan = Plan::of(seed);
@@ -147,12 +147,13 @@ impl FromStr for Profile {
         let known = Self::ALL.iter().find(|(_, name)| *name == text);
         known.map(|(profile, _)| *profile).ok_or_else(|| {
             let names: Vec<&str> = Self::ALL.iter().map(|(_, name)| *name).collect();
-            format!("there is no profile '{text}'; there are {}", names.join(", "))
+            format!("unknown profile '{text}'; expected one of {}", names.join(", "))
         })
     }
 }
 
-/// Leaves only the kinds that are named; all of them evenly, if none of them was drawn.
+/// Zeroes the weights of all kinds not in `named`. If that leaves none enabled, weights the named
+/// kinds equally.
 fn only(kinds: &[&str], weights: &mut [u32], named: &[&str]) {
     for (kind, weight) in kinds.iter().zip(weights.iter_mut()) {
         *weight = if named.contains(kind) { *weight } else { 0 };
@@ -170,7 +171,7 @@ mod tests {
     use crate::plan::{Action, schedule};
 
     #[test]
-    fn a_profile_has_its_faults_in_every_world_and_no_others() {
+    fn profile_schedules_only_its_own_faults() {
         for seed in 0..200 {
             let of = |profile: Profile| {
                 schedule(&profile.plan(seed)).into_iter().map(|due| due.action).collect::<Vec<_>>()
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn the_swarm_is_what_the_seed_draws() {
+    fn swarm_profile_leaves_the_plan_unchanged() {
         assert_eq!(format!("{:?}", Profile::Swarm.plan(7)), format!("{:?}", Plan::of(7)));
         assert_eq!("disk".parse(), Ok(Profile::Disk));
         assert!("dsik".parse::<Profile>().is_err_and(|said| said.contains("partition")));

@@ -1,4 +1,5 @@
-//! The faults and orders of a run, in time: a list, so that it can be kept, edited and shrunk.
+//! Generates the schedule of a run: a list of timed faults and operator requests that can be saved,
+//! edited and shrunk.
 
 use quorate_core::configuration::{Registration, Role};
 use serde::{Deserialize, Serialize};
@@ -11,16 +12,16 @@ use super::{
 use crate::network::MS;
 use crate::random::{Dice, Stream};
 
-/// An action and its time in nanoseconds.
+/// An action and the time at which it runs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Due {
-    /// When.
+    /// The simulated time in nanoseconds.
     pub at: u64,
-    /// What.
+    /// The action.
     pub action: Action,
 }
 
-/// All faults and orders of a run: drawn, unless the plan says what they are.
+/// Returns the plan's explicit schedule, or generates one.
 #[must_use]
 pub fn schedule(plan: &Plan) -> Vec<Due> {
     if let Some(given) = &plan.schedule {
@@ -76,7 +77,8 @@ pub fn schedule(plan: &Plan) -> Vec<Due> {
     due
 }
 
-/// What others make must not be made by one that is by itself, or the two would have one name.
+/// Redirects requests that create a database away from isolated hosts. Otherwise both clusters
+/// would have a database of that name.
 fn spare_loners(databases: &DatabasePlan, due: &mut [Due]) {
     let alone = |at: u64, host: usize| {
         databases.loners.iter().any(|loner| loner.host == host && at < loner.until)
@@ -94,10 +96,9 @@ fn spare_loners(databases: &DatabasePlan, due: &mut [Due]) {
     }
 }
 
-/// Draws actions, for so many hosts.
+/// Generates random actions for a number of hosts.
 pub(super) struct Draw {
     pub(super) hosts: usize,
-    /// The number of the next cut.
     pub(super) cuts: u32,
     pub(super) dice: Dice,
 }
@@ -128,7 +129,7 @@ impl Draw {
         Action::Cut { id, from, to, both, datagrams: what.0, streams: what.1, lasts }
     }
 
-    /// Partitions last a moment, or longer than any time-out.
+    /// Draws the duration of a fault. Half are brief, and half are long enough to exceed timeouts.
     pub(super) fn lasts(&mut self) -> u64 {
         if self.dice.one_in(2) {
             self.dice.between(50, 2_000) * MS
@@ -217,8 +218,8 @@ impl Draw {
         }
     }
 
-    /// The databases are made, more than once, for nobody may be there to make them; then operators
-    /// change them, and engines have faults of their own.
+    /// Schedules the creation of the initial databases, repeated because the cluster may not be
+    /// ready, then database changes and engine faults.
     fn databases(&mut self, plan: &Plan, databases: &DatabasePlan, due: &mut Vec<Due>) {
         for round in 0..8 {
             for (number, rules) in (0..).zip(&databases.databases) {
@@ -244,10 +245,10 @@ impl Draw {
         if databases.fault_weights.iter().any(|weight| *weight > 0) {
             every(self, databases.fault_every_ms, &|draw| draw.engine_fault(databases));
         }
-        due.retain(|due| due.at < plan.safety);
+        due.retain(|scheduled| scheduled.at < plan.safety);
     }
 
-    /// Each is cut off from everybody, makes its database, and meets the others.
+    /// Schedules the initial partition of each isolated host and the creation of its database.
     fn loners(&mut self, databases: &DatabasePlan, due: &mut Vec<Due>) {
         spare_loners(databases, due);
         for loner in &databases.loners {
@@ -270,7 +271,7 @@ impl Draw {
         }
     }
 
-    /// Operators keep what shards hold, and put it back into these or others.
+    /// Schedules backups of shards, and restores into the same or other shards.
     fn restores(&mut self, plan: &Plan, databases: &DatabasePlan, due: &mut Vec<Due>) {
         let every = databases.restore_every_ms * MS;
         let mut at = 3_000 * MS;
@@ -299,7 +300,7 @@ impl Draw {
         }
     }
 
-    /// Processes die at each step by which a copy takes the place of another.
+    /// Schedules crashes at random steps of replacing a copy.
     fn swap_crashes(&mut self, plan: &Plan, databases: &DatabasePlan, due: &mut Vec<Due>) {
         let every = databases.swap_crash_every_ms * MS;
         let mut at = 2_000 * MS;
@@ -365,7 +366,7 @@ impl Draw {
                 let extra = self.dice.between(5, 1_500) * MS;
                 Action::SlowEngines { host, extra, lasts: self.lasts() }
             }
-            // An owner hands over after 20 s.
+            // An owner with a hung engine transfers leadership after 20 s.
             "hung-engine" => {
                 Action::HangEngines { host, lasts: self.dice.between(5_000, 40_000) * MS }
             }
@@ -397,15 +398,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_draws_one_schedule_and_every_kind_of_fault_is_drawn_by_some_seed() {
+    fn schedules_are_deterministic_and_cover_every_action() {
         let text = |seed| format!("{:?}", schedule(&Plan::of(seed)));
         assert_eq!(text(5), text(5));
         let all: String = (0..200).map(text).collect();
         for kind in [
-            "Cut",
+            "Partition",
             "Pause",
             "Crash",
-            "Arm",
+            "CrashAt",
             "Wipe",
             "BackUp",
             "Restore",
@@ -416,13 +417,13 @@ mod tests {
             "Jump",
             "SlowLinks",
             "Reset",
-            "Order",
+            "Request",
             "FillDisk",
             "SlowEngines",
             "HangEngines",
-            "Rot",
-            "RotLog",
-            "Ambush",
+            "CorruptCopy",
+            "CorruptLog",
+            "Trigger",
             "Configure",
             "AddShard",
             "DropShard",

@@ -1,32 +1,34 @@
-//! Which clients use sessions, and how they send what they send again.
+//! The plan for direct clients that use sessions, and their retry behaviour.
 
 use std::time::Duration;
 
 use super::{ClientPlan, DatabasePlan};
 use crate::random::Dice;
 
-/// How a client sends its writes, so that each is done once.
+/// How a client sends and retries its exactly-once writes.
 #[derive(Clone, Debug)]
 pub struct SessionPlan {
-    /// It adds to a counter, instead of what it would do.
+    /// Whether the client increments a counter instead of running its usual workload.
     pub counts: bool,
-    /// It sends again what is not answered in so many milliseconds, on average.
+    /// The mean time after which it retries an unanswered request, in milliseconds.
     pub patience_ms: u64,
-    /// So many operations may be under way at once.
+    /// The maximum number of operations in flight.
     pub at_once: usize,
-    /// In a million attempts, the next follows at once.
+    /// The probability that an attempt is retried almost immediately, in parts per million.
     pub race_ppm: u32,
-    /// In a million operations that have ended, their request is sent once more.
+    /// The probability that a completed operation's request is sent once more, in parts per
+    /// million.
     pub late_ppm: u32,
-    /// In a million attempts, it says that it has fewer answers than it has.
+    /// The probability that an attempt acknowledges fewer replies than were received, in parts per
+    /// million.
     pub lag_ppm: u32,
 }
 
-/// What no run is long enough for.
+/// A session lifetime longer than any run.
 pub const NEVER_ENDS: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl DatabasePlan {
-    /// The same with some clients that use sessions.
+    /// Makes some of the clients use sessions.
     pub(super) fn with_sessions(mut self, dice: &mut Dice) -> Self {
         let ends = [150, 1_000, 4_000].map(Duration::from_millis);
         self.limits.session_time_to_live =

@@ -1,11 +1,11 @@
-//! Partitions that are more than one cut, and those that are aimed at whoever leads.
+//! Generates partitions with special shapes, and partitions that isolate a leader.
 
 use super::schedule::Draw;
 use super::{Action, Due, Plan};
 use crate::network::MS;
 
 impl Draw {
-    /// Every now and then one of them, in worlds of three hosts or more.
+    /// Schedules shaped partitions, if the run has at least three hosts.
     pub(super) fn shapes(&mut self, plan: &Plan, due: &mut Vec<Due>) {
         let every = plan.shape_every_ms * MS;
         if every == 0 || self.hosts < 3 {
@@ -29,8 +29,8 @@ impl Draw {
         }
     }
 
-    /// Everybody reaches a majority, and no two the same one: the hosts in a circle, each with as many
-    /// neighbours on both sides as a majority needs.
+    /// Arranges the hosts in a ring in which each reaches just enough neighbours for a majority, so
+    /// that their majorities differ.
     fn ring(&mut self, at: u64, due: &mut Vec<Due>) {
         let (hosts, lasts) = (self.hosts, self.lasts());
         let mut circle: Vec<usize> = (0..hosts).collect();
@@ -49,7 +49,7 @@ impl Draw {
         }
     }
 
-    /// Two halves that do not reach each other, and one host that reaches both.
+    /// Splits the hosts into two sides, with one host that reaches both.
     fn bridge(&mut self, at: u64, due: &mut Vec<Due>) {
         let (between, side, lasts) = (1 << self.host(), self.some(), self.lasts());
         let all = self.all() & !between;
@@ -57,7 +57,7 @@ impl Draw {
         due.push(Due { at, action });
     }
 
-    /// Some hosts are cut off one after the other, and come back one after the other, in another order.
+    /// Isolates some hosts one after another, then reconnects them in a different order.
     fn swizzle(&mut self, at: u64, due: &mut Vec<Due>) {
         let mut hosts: Vec<usize> = (0..self.hosts).collect();
         self.shuffle(&mut hosts);
@@ -73,7 +73,7 @@ impl Draw {
         }
     }
 
-    /// Whoever leads is cut off, from everybody or only so that it still sends or still hears.
+    /// Isolates a leader, either completely or in one direction.
     fn isolate_leader(&mut self, at: u64, due: &mut Vec<Due>) {
         let (id, lasts) = (self.cuts, self.lasts());
         self.cuts += 1;
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn in_a_ring_everybody_reaches_a_majority_and_from_five_on_not_the_same() {
+    fn ring_gives_each_host_a_majority_and_distinct_ones_from_five_hosts() {
         for hosts in 3..=15 {
             let mut due = Vec::new();
             draw(hosts).ring(0, &mut due);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn one_host_is_the_bridge_between_two_halves() {
+    fn bridge_has_one_host_that_reaches_both_sides() {
         let mut due = Vec::new();
         draw(9).bridge(0, &mut due);
         let cuts = carried_out(&due);

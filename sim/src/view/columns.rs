@@ -1,4 +1,5 @@
-//! A recording as columns of numbers, which are short as text and quick to read.
+//! Converts a recording to columns of numbers, which are compact in JSON and fast for the viewer to
+//! load.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +9,10 @@ use serde::Serialize;
 use super::recording::{Fate, Leg, Life, Recording, Sent, Way};
 use super::told::{Became, Kind, Lane};
 
-/// Nothing, in a column.
+/// The column value for "none".
 const NONE: i64 = -1;
 
-/// Where each lane is on the page, from the top.
+/// The number of lanes of each kind, which determines each lane's row on the page.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lanes {
     pub(super) hosts: usize,
@@ -32,7 +33,7 @@ impl Lanes {
     }
 }
 
-/// Things at one moment. Times are microseconds since the one before, everywhere here.
+/// Instantaneous events. In all tables, `t` is the time in microseconds since the previous row.
 #[derive(Default, Serialize)]
 struct Points {
     t: Vec<i64>,
@@ -43,7 +44,7 @@ struct Points {
     text: Vec<i64>,
 }
 
-/// What was sent, once for each receiver; `d` is how long it took.
+/// Messages, with one row per receiver. `d` is the transit time.
 #[derive(Default, Serialize)]
 struct Messages {
     t: Vec<i64>,
@@ -62,7 +63,8 @@ struct Messages {
     text: Vec<i64>,
 }
 
-/// What lasts; `d` is −1 where it has not ended, and `outcome` where it is a fault.
+/// Faults and requests that have a duration. `d` is −1 if the span has not ended, and `outcome` is
+/// −1 for a fault.
 #[derive(Default, Serialize)]
 struct Spans {
     t: Vec<i64>,
@@ -74,7 +76,7 @@ struct Spans {
     host: Vec<i64>,
 }
 
-/// What hosts are in logs, from each moment on; `role` is −1 for nothing.
+/// Changes of each host's state in each log. `role` is −1 if the host no longer runs the log.
 #[derive(Default, Serialize)]
 struct States {
     t: Vec<i64>,
@@ -86,7 +88,7 @@ struct States {
     owns: Vec<i64>,
 }
 
-/// What processes are, from each moment on.
+/// Changes of each host's process state.
 #[derive(Default, Serialize)]
 struct Lives {
     t: Vec<i64>,
@@ -105,7 +107,8 @@ pub(super) struct Columns<'a> {
     lives: Lives,
 }
 
-/// Names the logs of shards by their place, from 1 on; 0 is the cluster's.
+/// The display names of all logs. In key order, the configuration log comes first, followed by the
+/// shards.
 pub(super) fn shards(recording: &Recording) -> BTreeMap<LogId, String> {
     let mut all = recording.shards.clone();
     let states = recording.states.iter().map(|(_, track, _)| track.log);
@@ -273,7 +276,7 @@ fn lives(recording: &Recording, lanes: Lanes) -> Lives {
     columns
 }
 
-/// Microseconds of the world's time.
+/// Converts simulated nanoseconds to microseconds.
 pub(super) fn micros(at: u64) -> i64 {
     wide(at / 1_000)
 }

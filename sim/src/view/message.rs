@@ -1,11 +1,11 @@
-//! What is to be known of a message at a glance: of which kind it is, and the numbers in it.
+//! Summarizes messages for the viewer: their kind, and their term, index and other key numbers.
 
 use quorate_core::client::{ToClient, ToServer};
 use quorate_core::raft::{Body, Message};
 use quorate_core::wire::Packet;
 use quorate_core::{Index, LogId, Term};
 
-/// Which kinds of messages are shown and hidden together, in order of what matters most.
+/// The classes of messages that the viewer shows and hides together, most important first.
 pub(super) const CLASSES: [&str; 10] = [
     "elections",
     "links",
@@ -19,7 +19,7 @@ pub(super) const CLASSES: [&str; 10] = [
     "announcements",
 ];
 
-/// The names of all kinds and the place of their class, in the order of their numbers.
+/// The name and class index of each message kind, indexed by kind number.
 pub(super) const KINDS: [(&str, u8); 46] = [
     ("announcement", 9),
     ("dial", 1),
@@ -37,30 +37,30 @@ pub(super) const KINDS: [(&str, u8); 46] = [
     ("install", 2),
     ("heartbeat", 8),
     ("heartbeat reply", 8),
-    ("time out now", 0),
+    ("timeout now", 0),
     ("alive", 8),
     ("request", 3),
     ("response", 3),
-    ("heartbeats of logs", 8),
+    ("batched heartbeats", 8),
     ("sql", 4),
     ("sql reply", 4),
     ("copy", 2),
     ("copies", 2),
     ("verify", 2),
     ("verified", 2),
-    ("measure", 3),
-    ("measured", 3),
+    ("stats request", 3),
+    ("stats", 3),
     ("unreadable", 1),
-    ("sql of a client", 5),
+    ("client sql", 5),
     ("ping", 5),
     ("greeting", 5),
     ("refusal", 5),
     ("layout", 5),
-    ("reply to a client", 5),
+    ("client reply", 5),
     ("denied", 5),
     ("pong", 5),
-    ("copies for clients", 5),
-    ("document", 2),
+    ("client copy status", 5),
+    ("configuration", 2),
     ("promised", 1),
     ("local peers", 1),
     ("sqlite versions", 1),
@@ -69,17 +69,18 @@ pub(super) const KINDS: [(&str, u8); 46] = [
     ("merge", 3),
 ];
 
-/// The numbers of a message.
+/// The kind and key numbers of a message.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Facts {
-    /// Its place in [`KINDS`].
+    /// An index into [`KINDS`].
     pub(super) kind: u8,
     pub(super) log: Option<LogId>,
     pub(super) term: Option<Term>,
-    /// The last index that it is about: of its entries, acknowledged, or of the sender's log.
+    /// The last index that the message refers to: its last entry, the acknowledged index, or the
+    /// end of the sender's log.
     pub(super) index: Option<Index>,
     pub(super) commit: Option<Index>,
-    /// How many entries, or messages of logs, it holds.
+    /// The number of entries or batched messages that it contains.
     pub(super) count: Option<usize>,
 }
 
@@ -88,17 +89,17 @@ impl Facts {
         Self { kind, ..Self::default() }
     }
 
-    /// Of an announcement to the multicast group.
+    /// The summary of a multicast announcement.
     pub(crate) fn announcement() -> Self {
         Self::of(0)
     }
 
-    /// Of somebody who dials.
+    /// The summary of a dial.
     pub(crate) fn dial() -> Self {
         Self::of(1)
     }
 
-    /// Whether such messages come again and again, and say nothing new.
+    /// Whether this is a periodic message, such as a heartbeat, that rarely carries news.
     pub(crate) fn is_routine(self) -> bool {
         matches!(self.kind, 0 | 14 | 15 | 17 | 20)
     }
@@ -138,7 +139,8 @@ impl From<&Packet> for Facts {
     }
 }
 
-/// Of messages of several logs: of the one if they are of one, and of the most important kind in them.
+/// Summarizes a batch of Raft messages. A single message keeps its details. Otherwise the batch
+/// takes the kind of its first non-routine message.
 fn of_logs(messages: &[(LogId, Message)]) -> Facts {
     let facts = |(log, message): &(LogId, Message)| of_log(*log, message);
     let count = Some(messages.len());
@@ -199,14 +201,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_has_a_name_of_its_own_and_a_class_that_there_is() {
+    fn kinds_have_unique_names_and_valid_classes() {
         let names: std::collections::BTreeSet<&str> = KINDS.iter().map(|(name, _)| *name).collect();
         assert_eq!(names.len(), KINDS.len());
         assert!(KINDS.iter().all(|(_, class)| usize::from(*class) < CLASSES.len()));
     }
 
     #[test]
-    fn of_several_logs_the_kind_that_says_something_is_named() {
+    fn batch_takes_the_kind_of_its_non_routine_message() {
         let round = |kind| (LogId(1), Message { term: Term(3), body: kind });
         let beats = Body::Heartbeat { commit: Index(4), round: 1 };
         let votes = Body::VoteReply { granted: true };

@@ -1,11 +1,7 @@
-//! A run as a page: a lane for each host and client, time from left to right, and everything that was told.
+//! The HTML viewer, which shows a run as a timeline with one lane per host and client.
 //!
-//! `told` what the world tells, typed · `message` the numbers of a message · `recording` what is kept of a
-//! run · `state` what hosts are in each log · `columns` the same as columns of numbers · `page` the document ·
-//! `page.html`, `page.css` and `*.js` what a browser makes of it.
-//!
-//! A recording is kept beside the lines of [`crate::trace::Trace`], of the same calls, and draws nothing: the
-//! events and the hash of a run are the same with it and without.
+//! The recording is fed by the same calls as the lines of [`crate::trace::Trace`] and consumes no
+//! randomness, so a run has the same events and hash with or without it.
 
 mod columns;
 mod message;

@@ -1,4 +1,4 @@
-//! The document: everything in one file, so that it can be kept, sent and opened anywhere.
+//! Renders a recording as a single self-contained HTML file.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::plan::Plan;
 
 const PAGE: &str = include_str!("page.html");
 const STYLE: &str = include_str!("page.css");
-/// Read one after the other, as one script.
+/// The viewer's scripts, concatenated in this order.
 const SCRIPTS: [&str; 8] = [
     include_str!("run.js"),
     include_str!("scene.js"),
@@ -26,7 +26,7 @@ const SCRIPTS: [&str; 8] = [
     include_str!("page.js"),
 ];
 
-/// A lane, as the page shows it.
+/// The label and tooltip of a lane.
 #[derive(Serialize)]
 struct LaneHead {
     kind: &'static str,
@@ -34,7 +34,7 @@ struct LaneHead {
     title: String,
 }
 
-/// All that the page knows.
+/// The data embedded in the page as JSON.
 #[derive(Serialize)]
 struct Data<'a> {
     seed: u64,
@@ -60,7 +60,7 @@ struct Data<'a> {
     columns: Columns<'a>,
 }
 
-/// The page of a run that was recorded; `command` repeats it.
+/// Renders a recorded run as HTML. `command` is the command line that replays it.
 #[must_use]
 pub fn page(plan: &Plan, report: &Report, recording: &Recording, command: &str) -> String {
     let (clients, failover) = (plan.clients().len(), plan.apps().len());
@@ -89,9 +89,9 @@ pub fn page(plan: &Plan, report: &Report, recording: &Recording, command: &str) 
         copies: State::COPIES,
         columns: Columns::of(recording, lanes),
     };
-    // Numbers, texts and maps with texts for keys can always be written.
+    // Serialization cannot fail: the data has only numbers, strings and maps with string keys.
     let data = serde_json::to_string(&data).unwrap_or_default();
-    // Inside of a script nothing may look like its end.
+    // Escape `<` so that the data cannot close its script element.
     let data = data.replace('<', "\\u003c");
     let title = format!("seed {}", report.seed);
     [("TITLE", title.as_str()), ("STYLE", STYLE), ("SCRIPT", &SCRIPTS.concat()), ("DATA", &data)]
@@ -102,8 +102,16 @@ pub fn page(plan: &Plan, report: &Report, recording: &Recording, command: &str) 
 fn heads(plan: &Plan, lanes: Lanes) -> Vec<LaneHead> {
     let head = |kind, name: String, title: String| LaneHead { kind, name, title };
     let mut heads = vec![
-        head("world", "world".to_owned(), "faults of nobody in particular, and the end".to_owned()),
-        head("operators", "operators".to_owned(), "their orders, and probes in the end".to_owned()),
+        head(
+            "world",
+            "world".to_owned(),
+            "run-wide events: healed partitions, the end of faults and violations".to_owned(),
+        ),
+        head(
+            "operators",
+            "operators".to_owned(),
+            "operator requests and the final probe writes".to_owned(),
+        ),
     ];
     heads.extend(
         plan.hosts
@@ -113,7 +121,7 @@ fn heads(plan: &Plan, lanes: Lanes) -> Vec<LaneHead> {
     );
     heads.extend(plan.clients().iter().enumerate().map(|(place, client)| {
         let title = format!("{:?} in db{}/{}", client.work, client.database, client.shard);
-        head("client", format!("user {place}"), title)
+        head("client", format!("direct {place}"), title)
     }));
     heads.extend(plan.apps().iter().enumerate().map(|(place, app)| {
         let title = format!("{:?} in db{}/{}", app.task, app.database, app.shard);

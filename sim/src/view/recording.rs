@@ -1,4 +1,4 @@
-//! What is kept of a run, event by event, for somebody who looks at it later.
+//! The event-by-event recording of a run for the HTML viewer.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -11,14 +11,14 @@ use super::state::{State, Track};
 use super::told::{Ask, Became, Kind, Lane, Told};
 use crate::plan::Action;
 
-/// No more is kept of one line.
+/// The maximum recorded length of a trace line, in bytes.
 const TEXT_MAX: usize = 1_500;
-/// No more is kept of what comes again and again.
+/// The maximum recorded length of a routine message, such as a heartbeat.
 const ROUTINE_TEXT_MAX: usize = 160;
-/// No more of what something is called.
+/// The maximum length of a span's label.
 const LABEL_MAX: usize = 48;
 
-/// Names something that was sent, as long as it is on its way.
+/// Identifies a recorded message while it is in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Mark {
     number: NonZeroU32,
@@ -26,46 +26,46 @@ pub struct Mark {
 }
 
 impl Mark {
-    /// The same, but this happens to it.
+    /// Returns the same id, tagged with a transit fault.
     #[must_use]
     pub fn but(self, way: Way) -> Self {
         Self { way, ..self }
     }
 }
 
-/// What happens to something on its way.
+/// A fault that affects a message in transit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Way {
-    /// Nothing.
+    /// No fault.
     Whole,
-    /// It comes a second time.
+    /// This delivery is a duplicate.
     Double,
-    /// It is changed.
+    /// The message is corrupted.
     Mangled,
-    /// An older one comes in its place, besides.
+    /// This delivery is an additional replay of an older message.
     Older,
 }
 
-/// How something that was sent ends.
+/// How the delivery of a message ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fate {
-    /// It arrives.
+    /// It was delivered.
     Arrived,
-    /// It arrives at a process that is stopped, and waits there.
+    /// It reached a paused process and was queued there.
     Waits,
-    /// Nobody is there, or listens, or the link is broken.
+    /// The receiver was down or not listening, or the link was broken.
     Nobody,
-    /// Lost on its way.
+    /// It was lost in transit.
     Lost,
-    /// It did not get through a cut.
+    /// A partition blocked it.
     Cut,
-    /// It is on its way when the run ends.
+    /// It was still in flight when the run ended.
     UnderWay,
-    /// Its link ends first.
+    /// Its link closed before it could be delivered.
     Never,
 }
 
-/// The life of a host's process.
+/// The state of a host's process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Life {
     Up,
@@ -74,33 +74,33 @@ pub(super) enum Life {
     Ended,
 }
 
-/// Something at one moment.
+/// An instantaneous event.
 #[derive(Debug)]
 pub(super) struct Point {
     pub(super) at: u64,
     pub(super) lane: Lane,
     pub(super) kind: Kind,
     pub(super) log: Option<LogId>,
-    /// The span that it begins or ends.
+    /// The span that this event begins or ends.
     pub(super) span: Option<usize>,
     pub(super) text: u32,
 }
 
-/// Something that was sent.
+/// A message as it was sent.
 #[derive(Debug)]
 pub(super) struct Sent {
     pub(super) at: u64,
     pub(super) from: Lane,
-    /// `None`: to every host.
+    /// The receiver, or `None` for a multicast.
     pub(super) to: Option<Lane>,
-    /// The hosts that it cannot reach, a bit each.
+    /// A bit mask of the hosts that a partition keeps it from.
     pub(super) cut: u32,
     pub(super) facts: Facts,
     pub(super) bytes: usize,
     pub(super) text: u32,
 }
 
-/// How it ends at one receiver.
+/// The delivery of a message to one receiver.
 #[derive(Debug)]
 pub(super) struct Leg {
     pub(super) sent: u32,
@@ -110,21 +110,21 @@ pub(super) struct Leg {
     pub(super) way: Way,
 }
 
-/// Something that lasts: a fault, or a question until its answer.
+/// A time interval: a fault, or a request until its reply.
 #[derive(Debug)]
 pub(super) struct Span {
     pub(super) lane: Lane,
     pub(super) from: u64,
     pub(super) to: Option<u64>,
     pub(super) label: u32,
-    /// `None`: a fault.
+    /// The request's outcome, or `None` for a fault.
     pub(super) outcome: Option<Became>,
     pub(super) log: Option<LogId>,
     pub(super) host: Option<usize>,
     cut: Option<u32>,
 }
 
-/// Texts, each once.
+/// Interned strings.
 #[derive(Debug, Default)]
 pub(super) struct Texts {
     places: BTreeMap<String, u32>,
@@ -147,7 +147,7 @@ impl Texts {
     }
 }
 
-/// A line that ends where it becomes too long: contents of files must not be written out.
+/// A writer that stops at a length limit, so that large payloads are never formatted in full.
 struct Bounded {
     text: String,
     max: usize,
@@ -169,12 +169,12 @@ impl fmt::Write for Bounded {
 
 fn bounded(max: usize, text: fmt::Arguments<'_>) -> String {
     let mut line = Bounded { text: String::new(), max };
-    // Too long is not a failure.
+    // An error only means that the text was truncated.
     let _cut_off = line.write_fmt(text);
     line.text
 }
 
-/// All that is kept of a run.
+/// The complete recording of a run.
 #[derive(Debug, Default)]
 pub struct Recording {
     pub(super) texts: Texts,
@@ -192,7 +192,7 @@ pub struct Recording {
 }
 
 impl Recording {
-    /// Something happens.
+    /// Records an event and its trace line.
     pub fn tell(&mut self, now: u64, told: Told<'_>, line: fmt::Arguments<'_>) {
         let text = self.texts.add(bounded(TEXT_MAX, line));
         let mut point = |lane, kind, log, span| {
@@ -273,7 +273,7 @@ impl Recording {
         }
     }
 
-    /// The process of a host is gone: what it was asked is not answered any more.
+    /// Ends the spans of all requests that were pending at a host whose process has stopped.
     fn answers_nobody(&mut self, now: u64, host: usize) {
         let Self { open, spans, .. } = self;
         open.retain(|_, place| {
@@ -286,7 +286,7 @@ impl Recording {
         });
     }
 
-    /// Something is sent.
+    /// Records a sent message and returns its id.
     pub(crate) fn sends(
         &mut self,
         now: u64,
@@ -302,7 +302,7 @@ impl Recording {
         Some(Mark { number, way: Way::Whole })
     }
 
-    /// It ends.
+    /// Records how the delivery of a message to one receiver ended.
     pub(crate) fn ends(&mut self, now: u64, mark: Mark, to: Lane, fate: Fate) {
         let sent = mark.number.get() - 1;
         self.legs.push(Leg { sent, to, at: now, fate, way: mark.way });
@@ -329,7 +329,7 @@ impl Recording {
                     {
                         if set != 0 {
                             let peers: Vec<String> = each(set).map(|h| h.to_string()).collect();
-                            let label = format_args!("cut{what} {arrow} {}", peers.join(" "));
+                            let label = format_args!("partition{what} {arrow} {}", peers.join(" "));
                             self.lasts(Lane::Host(host), now, *lasts, label, Some(*id));
                         }
                     }
@@ -348,7 +348,7 @@ impl Recording {
                 self.lasts(Lane::Host(*host), now, *lasts, label, None);
             }
             Action::HangEngines { host, lasts } => {
-                let label = format_args!("engines hang");
+                let label = format_args!("engines hung");
                 self.lasts(Lane::Host(*host), now, *lasts, label, None);
             }
             Action::FillDisk { host, lasts } => {

@@ -1,4 +1,4 @@
-//! What a host's process is in each log that it has a part of: noted whenever it becomes something else.
+//! Records changes in each node's Raft role, term and copy status, per log.
 
 use quorate_core::configuration::CopyStatus;
 use quorate_core::raft::{Raft, Role};
@@ -6,38 +6,38 @@ use quorate_core::{LogId, Node, Term};
 
 use super::Recording;
 
-/// A log at a host.
+/// Identifies one log on one host.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Track {
     pub(super) host: usize,
-    /// [`LogId::CONFIGURATION`] is the cluster's.
+    /// A shard's log or [`LogId::CONFIGURATION`].
     pub(super) log: LogId,
 }
 
-/// What it is there.
+/// A node's state in one log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct State {
-    /// Its role, as [`State::ROLES`] numbers them.
+    /// An index into [`State::ROLES`].
     pub(super) role: u8,
     pub(super) term: Term,
-    /// The version of the document that it knows; of a shard, the status of its copy by that document, as
-    /// [`State::COPIES`] numbers them.
+    /// For the configuration log, the configuration version that the node knows. For a shard, the
+    /// status of its copy as an index into [`State::COPIES`].
     pub(super) version: u64,
-    /// It owns the shard, as far as it knows.
+    /// Whether the node considers itself the shard's owner.
     pub(super) owns: bool,
 }
 
 impl State {
-    /// Roles by their numbers.
+    /// The display names of Raft roles.
     pub(super) const ROLES: [&str; 5] =
         ["follower", "pre-candidate", "candidate", "leader", "learner"];
-    /// Statuses of copies by their numbers.
+    /// The display names of copy statuses.
     pub(super) const COPIES: [&str; 6] =
         ["no copy", "NOT_AVAILABLE", "SYNCHRONIZING", "ONLINE", "BACKUP", "OFFLINE"];
 }
 
 impl Recording {
-    /// Looks at what a host's process is now.
+    /// Records any change in the state of a host's node.
     pub(crate) fn watch(&mut self, now: u64, host: usize, node: &Node) {
         let document = node.configuration();
         if let Some(raft) = node.configuration_log() {
@@ -67,7 +67,7 @@ impl Recording {
         gone.into_iter().for_each(|track| self.is_nothing(now, track));
     }
 
-    /// A host's process is gone.
+    /// Clears all states of a host whose process has stopped.
     pub(super) fn forget(&mut self, now: u64, host: usize) {
         let all = Track { host, log: LogId(0) }..Track { host: host + 1, log: LogId(0) };
         let held: Vec<Track> = self.shown.range(all).map(|(track, _)| *track).collect();

@@ -1,4 +1,4 @@
-//! What is told of a run, as far as it must be known without reading the line that says it.
+//! Typed trace events, which tell the viewer where and how to draw each trace line.
 
 use std::fmt;
 
@@ -8,57 +8,57 @@ use quorate_core::{CommandError, LogId, NodeId};
 
 use crate::plan::Action;
 
-/// Whose lane something is drawn in.
+/// A row of the viewer's timeline.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Lane {
-    /// That of the world: faults of nobody in particular, and the end.
+    /// Run-wide events, such as the end of faults and violations.
     World,
-    /// That of operators, and of those who look whether every shard takes writes in the end.
+    /// Operator requests and the final probe writes.
     Operators,
-    /// That of a host.
+    /// A host.
     Host(usize),
-    /// That of a client that asks nodes directly.
+    /// A direct client, which submits requests straight to nodes.
     Client(usize),
-    /// That of a client with the machine of `core::client`.
+    /// A failover client, which runs the client state machine of core.
     Failover(usize),
 }
 
-/// Of what kind something is: what a reader may want to see by itself.
+/// The category of an event, by which the viewer filters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// Processes start and end, pause and go on.
+    /// A process starts, stops, pauses or resumes.
     Life,
-    /// Somebody comes to lead a log.
+    /// A node becomes leader.
     Leads,
     /// Entries are committed.
     Commits,
-    /// A node shows a version of the document.
+    /// A node reports a new cluster configuration.
     Shows,
-    /// A node says something to people and monitors.
+    /// A node emits an event for logs and monitoring.
     Says,
-    /// Writes, and that they are durable.
+    /// Disk writes and syncs.
     Disk,
-    /// Dials, and links that come and go.
+    /// Dials, and links going up or down.
     Links,
-    /// Engines and files of copies.
+    /// Engine calls and file operations on copies.
     Copies,
-    /// What is asked of nodes, and answered.
+    /// SQL requests to nodes, and their replies.
     Requests,
-    /// What operators want.
+    /// Operator requests and their replies.
     Orders,
-    /// What clients with the machine of `core::client` do.
+    /// The activity of failover clients.
     Clients,
-    /// Faults, and their end.
+    /// Faults and their healing.
     Faults,
-    /// What is broken.
+    /// An invariant violation.
     Violation,
 }
 
 impl Kind {
-    /// All of them, in order, with what a page calls them.
+    /// All categories in order, with their display names.
     pub const ALL: [(Self, &'static str); 13] = [
         (Self::Life, "processes"),
-        (Self::Leads, "leads"),
+        (Self::Leads, "elections"),
         (Self::Commits, "commits"),
         (Self::Shows, "configurations"),
         (Self::Says, "node events"),
@@ -66,7 +66,7 @@ impl Kind {
         (Self::Links, "links"),
         (Self::Copies, "engines and copies"),
         (Self::Requests, "requests"),
-        (Self::Orders, "orders"),
+        (Self::Orders, "operator requests"),
         (Self::Clients, "clients"),
         (Self::Faults, "faults"),
         (Self::Violation, "violation"),
@@ -74,7 +74,7 @@ impl Kind {
 }
 
 impl Kind {
-    /// Of what kind it is that somebody in a lane asks for something.
+    /// The category of requests that originate in a lane.
     pub(super) fn of_lane(lane: Lane) -> Self {
         match lane {
             Lane::Operators | Lane::World => Self::Orders,
@@ -84,74 +84,75 @@ impl Kind {
     }
 }
 
-/// Names something that is asked for until it is answered.
+/// Identifies a request, so that its response can be matched to it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Ask {
-    /// A transaction handed to a node, by its number.
+    /// A SQL request submitted to a node, by id.
     Request(u64),
-    /// An order, by its number.
+    /// An operator command, by id.
     Order(u64),
-    /// What an application asks its client for: whose, and its ticket.
+    /// An application's request to its failover client: the client's index and the ticket.
     Ticket(usize, u64),
 }
 
-/// What became of what was asked for.
+/// The outcome of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Became {
-    /// It was not answered.
+    /// It has not been answered.
     Open,
-    /// Done.
+    /// It succeeded.
     Done,
-    /// Refused, or failed for certain.
+    /// It was rejected or definitely failed.
     Failed,
-    /// Nobody can say whether it was done.
+    /// It may or may not have been applied.
     Unknown,
 }
 
-/// What is told.
+/// The structured part of a trace line.
 #[derive(Clone, Copy, Debug)]
 pub enum Told<'a> {
-    /// Something happens in a lane.
+    /// An event in a lane.
     In(Lane, Kind),
-    /// Something happens to a log, or to a copy, of a host.
+    /// An event that concerns one log or copy on a host.
     Log(usize, Kind, LogId),
-    /// A process starts, as this node.
+    /// A host's process starts with this node id.
     Starts(usize, NodeId),
-    /// A process is killed.
+    /// A host's process is killed.
     Dies(usize),
-    /// A process ends by itself.
+    /// A host's process exits on its own.
     Stops(usize),
-    /// A process is stopped, and does not know it.
+    /// A host's process is paused.
     Pauses(usize),
-    /// It goes on.
+    /// A host's process resumes.
     GoesOn(usize),
-    /// A fault begins, or just happens.
+    /// A fault is injected.
     Fault(&'a Action),
-    /// Something happens to a client alone; for so long, in nanoseconds.
+    /// A client fault is injected: the client's index, the kind of fault, and its duration in
+    /// nanoseconds.
     ClientFault(usize, &'static str, u64),
-    /// A cut is over, by its number.
+    /// The partition with this id heals.
     Healed(u32),
-    /// Every fault ends.
+    /// The fault-free phase begins.
     Peace,
-    /// Somebody asks.
+    /// A request is issued.
     Asks {
-        /// What to know it by.
+        /// The id that its response refers to.
         ask: Ask,
-        /// Who.
+        /// The lane of the requester.
         who: Lane,
-        /// Which host, if it is one.
+        /// The host that receives the request, if known.
         host: Option<usize>,
-        /// Of which log.
+        /// The shard's log, if known.
         log: Option<LogId>,
-        /// What for.
+        /// The request, for the span's label.
         what: &'a dyn fmt::Debug,
     },
-    /// Somebody is answered.
+    /// A request is answered.
     Answered(Ask, Became),
 }
 
 impl Told<'_> {
-    /// Something of a kind happens at a host.
+    /// An event in a host's lane.
     #[must_use]
     pub fn at(host: usize, kind: Kind) -> Self {
         Self::In(Lane::Host(host), kind)

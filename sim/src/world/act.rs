@@ -1,4 +1,4 @@
-//! Faults, carried out.
+//! Executes the scheduled actions and injects faults.
 
 use quorate_core::engine::memory::Memory;
 use quorate_core::shard::Name;
@@ -124,11 +124,11 @@ impl World {
                 Ok(())
             }
             Action::Order { host, order } => self.order(host, order),
-            Action::IsolateLeader { .. } => unreachable!("it is a cut by now"),
+            Action::IsolateLeader { .. } => unreachable!("it was converted to a partition above"),
         }
     }
 
-    /// Who leads one of the logs that have a leader.
+    /// The host that leads the `which`th log among those that have a leader, wrapping around.
     fn leader_of(&self, which: usize) -> Option<usize> {
         let mut leaders = std::collections::BTreeMap::new();
         for (host, held) in self.hosts.iter().enumerate() {
@@ -155,8 +155,8 @@ impl World {
         Ok(())
     }
 
-    /// A copy that a host may lose: voters with whole copies can still decide without it. Nobody can
-    /// serve a shard whose copies are all damaged.
+    /// Selects a copy on `host`, provided that the other voters with intact copies still form a
+    /// quorum. A shard whose copies are all corrupt could never recover.
     fn spared_copy(&self, host: usize, which: usize) -> Option<(DirId, LogId, Generation)> {
         let dir = self.hosts[host].dir?;
         let directory = self.disks.get(dir);
@@ -180,7 +180,7 @@ impl World {
         spared.then_some((dir, log, generation))
     }
 
-    /// The files of a copy are damaged.
+    /// Corrupts the file of a copy, if the shard can tolerate it.
     fn rot(&mut self, host: usize, which: usize) {
         let Some((dir, log, generation)) = self.spared_copy(host, which) else { return };
         self.disks.get_mut(dir).files(log).rotten.insert(generation);
@@ -188,17 +188,17 @@ impl World {
         tell!(
             self,
             Told::Log(host, Kind::Copies, log),
-            "host {host} has a damaged copy of {log:?}"
+            "host {host}: the copy of {log:?} is corrupted"
         );
     }
 
-    /// While its process is away, a copy of another shard comes to lie in the place of one of a host's.
+    /// Kills a host's process and replaces one of its copies with a copy of another shard.
     fn misplace(&mut self, host: usize, (which, other): (usize, usize), down: u64) -> Verdict {
         if self.spared_copy(host, which).is_none() || self.hosts[host].node.is_none() {
             return Ok(());
         }
         self.kill(host, false, Some(down))?;
-        // What was under way may have ended with another copy in its place.
+        // The crash may have completed a pending switch to another generation, so select again.
         let Some((dir, log, generation)) = self.spared_copy(host, which) else { return Ok(()) };
         let name = |copy: &Memory| copy.noted().get(&Name::KEY).cloned();
         let held = |log: &LogId, directory: &Directory, generation| {
@@ -216,7 +216,8 @@ impl World {
                 let live = directory.durable.logs.iter();
                 live.filter_map(move |(log, live)| held(log, directory, live.copy?))
             })
-            // One that nothing was ever written to is nobody's.
+            // A copy that was never written to has no shard name, so it would not count as
+            // misplaced.
             .filter(|copy| name(copy).is_some_and(|name| name != own))
             .collect();
         let Some(other) = others.get(other % others.len().max(1)) else { return Ok(()) };
@@ -225,13 +226,13 @@ impl World {
         tell!(
             self,
             Told::Log(host, Kind::Copies, log),
-            "host {host} has a copy of another shard in the place of that of {log:?}"
+            "host {host}: the copy of {log:?} is replaced by a copy of another shard"
         );
         Ok(())
     }
 
-    /// Entries of a log rot, if the others can still decide when the node finds out: then it takes no
-    /// part any more.
+    /// Corrupts log entries, provided that the other servers keep a quorum. The node stops
+    /// participating once it detects the corruption.
     fn rot_log(&mut self, host: usize, which: usize, back: usize, more: usize) {
         let Some(dir) = self.hosts[host].dir else { return };
         let directory = self.disks.get(dir);
@@ -246,12 +247,12 @@ impl World {
             tell!(
                 self,
                 Told::Log(host, Kind::Disk, log),
-                "host {host} has rotten entries of {log:?}"
+                "host {host}: entries of {log:?} are corrupted"
             );
         }
     }
 
-    /// Whether those who are left when the disk of `host` is lost can still decide.
+    /// Whether all logs keep a quorum if the disk of `host` is lost.
     fn is_spared_by(&self, host: usize) -> bool {
         let Some(dir) = self.hosts[host].dir else { return true };
         let directory = self.disks.get(dir);
@@ -262,7 +263,7 @@ impl World {
         let stays = |id| {
             let holder = |h: &&super::Host| h.dir.is_some_and(|d| self.disks.get(d).node == id);
             let ended = self.hosts.iter().find(holder).is_none_or(|h| h.ended.is_some());
-            // Who cannot read his log is as good as gone once he finds out.
+            // A node with a corrupt log stops voting once it detects the corruption.
             let sound = self.disks.of(id).is_some_and(|held| !held.has_rotten_logs());
             id != lost && !ended && sound
         };
@@ -272,7 +273,7 @@ impl World {
         let own = directory.written_shards.iter();
         let mut own = own.filter_map(|(log, shard)| Some((*log, shard.membership()?)));
         let decides = |(log, membership): (LogId, &std::sync::Arc<_>)| {
-            // Whose file is damaged has only a vote left.
+            // A node with a corrupt copy can still vote but cannot supply the data.
             let whole =
                 |id| self.disks.of(id).is_some_and(|d| d.has_sound_copy(log) != Some(false));
             let held = |id| (stays(id) && whole(id)) || !Self::concerns(membership, lost);
@@ -301,7 +302,8 @@ impl World {
         Ok(())
     }
 
-    /// An operator puts an old copy back and starts the node on it; only where that is fair.
+    /// Rolls a host's directory back to a backup and restarts it, provided that peers can detect
+    /// the rollback.
     fn restore(&mut self, host: usize, copy: usize) -> Verdict {
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
         let directory = self.disks.get(dir);
@@ -314,15 +316,19 @@ impl World {
         let Some(old) = fair.cloned() else { return Ok(()) };
         self.kill(host, true, None)?;
         self.counts.add(Count::Restores);
-        tell!(self, Told::at(host, Kind::Disk), "host {host} gets an old copy of its disk");
+        tell!(
+            self,
+            Told::at(host, Kind::Disk),
+            "host {host}: data directory rolled back to a backup"
+        );
         self.disks.get_mut(dir).restore(old);
         let run = self.hosts[host].run;
         self.queue.push(self.now + MS, What::Start { host, run });
         Ok(())
     }
 
-    /// The disk of a host that is down is copied to a spare one and started there; the first one
-    /// is started again too, once all others know of its successor.
+    /// Stops a host, clones its directory to a spare host and starts the clone. The original
+    /// restarts later, but only if all peers can by then detect it as stale.
     fn clone_disk(&mut self, host: usize) -> Verdict {
         let spare = self.hosts.iter().position(|h| h.plan.start_at.is_none() && h.dir.is_none());
         let (Some(spare), Some(dir)) = (spare, self.hosts[host].dir) else { return Ok(()) };
@@ -346,7 +352,7 @@ impl World {
         tell!(
             self,
             Told::at(host, Kind::Disk),
-            "the disk of host {host} is copied to host {spare}"
+            "the data directory of host {host} is cloned to host {spare}"
         );
         let run = self.hosts[spare].run;
         self.queue.push(self.now + MS, What::Start { host: spare, run });
@@ -356,7 +362,7 @@ impl World {
         Ok(())
     }
 
-    /// The nodes that run, by host.
+    /// The running nodes with their host indexes.
     pub(crate) fn running(&self) -> impl Iterator<Item = (usize, &Node)> {
         self.hosts.iter().enumerate().filter_map(|(host, h)| h.node.as_ref().map(|n| (host, n)))
     }

@@ -1,4 +1,5 @@
-//! Those who wait for a rare state of a node, and strike when one has come to it.
+//! Triggers, which inject a fault or an operator request right after a node reaches a rare state (a
+//! coverage mark).
 
 use quorate_core::marks::{self, Mark};
 
@@ -9,14 +10,13 @@ use crate::plan::Strike;
 use crate::trace::tell;
 use crate::view::{Kind, Told};
 
-/// One who waits.
+/// A trigger that has not fired yet.
 #[derive(Debug)]
 struct Ambush {
-    /// For what.
     mark: Mark,
-    /// How often nodes may have come to it.
+    /// The trigger fires when the mark's count exceeds this value.
     passed: u64,
-    /// What is done to the next one.
+    /// The action against the host that reaches the mark.
     strike: Strike,
 }
 
@@ -27,7 +27,7 @@ pub(super) struct Ambushes {
 }
 
 impl Ambushes {
-    /// Somebody begins to wait for the state of that name.
+    /// Adds a trigger on the named mark that ignores the next `skip` occurrences.
     pub(super) fn lie_in_ambush(&mut self, name: &str, skip: u64, strike: Strike) {
         let known = Mark::ALL.iter().find(|(_, known)| *known == name);
         let Some((mark, _)) = known.copied() else { return };
@@ -51,7 +51,7 @@ impl Ambushes {
 }
 
 impl World {
-    /// An event is over: whoever sees what he has waited for strikes.
+    /// Fires the triggers whose mark was reached during the last event.
     pub(super) fn spring(&mut self) -> Verdict {
         let host = self.acting;
         for Ambush { mark, strike, .. } in self.ambushes.take_triggered() {
@@ -59,7 +59,7 @@ impl World {
             tell!(
                 self,
                 Told::at(host, Kind::Life),
-                "host {host} has come to {mark:?}, where somebody waited: {strike:?}"
+                "host {host} reached {mark:?}, triggering {strike:?}"
             );
             match strike {
                 Strike::Crash { power, down } => self.kill(host, power, Some(down))?,

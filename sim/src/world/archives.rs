@@ -35,7 +35,7 @@ impl World {
         for shard in config.archived_shards() {
             let log = shard.shard.log;
             let violation =
-                |name| Violation::new(name, format!("host {host}, {log:?} of {from:?}"));
+                |name| Violation::new(name, format!("host {host}, archive of {log:?} of {from:?}"));
             let copy = archived.iter().find(|copy| copy.log == log);
             let (copy, files) = copy
                 .zip(directory.engines.get(&log))

@@ -1,4 +1,4 @@
-//! One attempt of an operation in a session: what is sent, to whom, and when the next is due.
+//! Sends a single attempt of an exactly-once operation and schedules its retry.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use crate::counts::Count;
 use crate::network::MS;
 use crate::outcome::Verdict;
 
-/// Attempts of one operation that may be under way.
+/// The maximum number of concurrent attempts of one operation.
 const ATTEMPTS_MAX: usize = 4;
 
-/// The deliberate fault of clients.
+/// Whether the deliberate client bug is enabled that retries with a new sequence number.
 fn takes_new_sequences() -> bool {
     #[cfg(quorate_faults)]
     return quorate_core::has_fault(quorate_core::Fault::RetryWithNewSequence);
@@ -28,14 +28,14 @@ fn takes_new_sequences() -> bool {
 }
 
 impl World {
-    /// Sends an operation, for the first time or again.
+    /// Sends an attempt of an operation to `host`.
     pub(super) fn attempt(&mut self, number: u64, host: usize) -> Verdict {
         let Some(doing) = self.clients.sessions.doing.get(&number) else { return Ok(()) };
         let which = doing.client;
         let plan = self.clients.plan(which).clone();
         let Some(sessions) = plan.sessions.clone() else { return Ok(()) };
         let patience = 1 + self.session_dice.tailed(sessions.patience_ms * MS);
-        // Once all faults have ended an answer comes soon.
+        // Retry sooner in the fault-free phase, where replies arrive quickly.
         let patience = if self.peace.is_some() { patience.min(1_000 * MS) } else { patience };
         let name = format!("db{}", plan.database);
         let there = self.shard_at(host, &name, plan.shard).is_some();
@@ -86,7 +86,7 @@ impl World {
         Ok(())
     }
 
-    /// What is sent next for an operation.
+    /// Builds the idempotency key for an operation's next attempt.
     fn next_attempt(&mut self, number: u64, lags: bool) -> Option<(Once, Meant)> {
         let sessions = &mut self.clients.sessions;
         let doing = sessions.doing.get_mut(&number)?;
@@ -108,7 +108,8 @@ impl World {
         }
         doing.sent += 1;
         let acknowledged = if lags { acknowledged / 2 } else { acknowledged };
-        // One that comes late says what it said then.
+        // A late duplicate must not acknowledge its own sequence number, since the original could
+        // not have.
         let acknowledged = acknowledged.min(doing.sequence - 1);
         let ((cluster, log), session, sequence) = (doing.of, doing.session, doing.sequence);
         let adds = match doing.asked.operation {

@@ -1,4 +1,4 @@
-//! Clients: what they ask, at which node, and what they are told.
+//! Direct clients, which submit SQL requests straight to nodes, and the handling of their replies.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,40 +24,40 @@ use crate::plan::ClientPlan;
 use crate::trace::tell;
 use crate::view::{Ask, Became, Lane, Told};
 
-/// A client as it is now.
+/// The state of a direct client.
 #[derive(Debug)]
 pub struct Client {
     pub(super) plan: ClientPlan,
-    /// The request that is not answered.
+    /// The id of the request that it is waiting for.
     waits: Option<u64>,
-    /// The host that it asks.
+    /// The host that it currently uses.
     host: usize,
-    /// The table is not there, as it was told.
+    /// Whether the client has to create its table next.
     pub(super) lacks_table: bool,
-    /// Its last write, and in which shard.
+    /// The shard and position of its last write.
     pub(super) wrote: Option<(LogId, Position)>,
-    /// What it last read of each register.
+    /// The value that it last read from each register.
     pub(super) read: BTreeMap<i64, i64>,
 }
 
-/// A request that is not answered yet.
+/// A SQL request that a node has not answered yet.
 #[derive(Debug)]
 pub struct Request {
-    /// Whose; `None`: of a probe.
+    /// The client, or `None` for a probe or a restore.
     pub client: Option<usize>,
-    /// At whom.
+    /// The process that received the request.
     pub by: RunRef,
-    /// When.
+    /// When the request was submitted.
     pub at: u64,
-    /// What.
+    /// The operation and the context for checking its reply.
     pub asked: Asked,
-    /// What its answer promises.
+    /// The kind of write that a successful reply acknowledges.
     pub promises: Acknowledged,
-    /// As part of which operation it was sent, if it may be sent again.
+    /// Set if the request is an attempt of an exactly-once operation.
     pub attempt: Option<Attempt>,
-    /// The last position that the node had answered with before, of the same shard.
+    /// The node's read watermark for the shard when the request was submitted.
     pub shown: Index,
-    /// How long the node was given.
+    /// The timeout given to the node.
     pub timeout: Duration,
 }
 
@@ -74,26 +74,26 @@ impl Request {
     }
 }
 
-/// All clients, and what they wait for.
+/// All direct clients and their pending requests.
 #[derive(Debug, Default)]
 pub struct Clients {
     pub(super) all: Vec<Client>,
-    /// Requests, by id.
+    /// The pending requests by id.
     pub requests: BTreeMap<u64, Request>,
-    /// Requests that one node passed on to another, by the link as the asker calls it.
+    /// Requests that a node forwarded to an owner, by the sender's link id and the request id.
     passed_on: BTreeMap<(LinkId, u64), (LogId, Acknowledged)>,
     pub(super) shown: Shown,
     pub(super) snapshots: SnapshotReads,
-    /// What is done in sessions.
+    /// Sessions and their exactly-once operations.
     pub(super) sessions: Sessions,
-    /// What is done step by step.
+    /// Open interactive transactions.
     pub(super) steps: Steps,
-    /// The last number given to a request, a key or a value.
+    /// The last number used as a request id, key or value.
     last: u64,
 }
 
 impl Clients {
-    /// The clients of a plan.
+    /// Creates the clients described by `plans`.
     #[must_use]
     pub fn of(plans: &[ClientPlan]) -> Self {
         let client = |plan: &ClientPlan| Client {
@@ -111,7 +111,7 @@ impl Clients {
         &self.all[which].plan
     }
 
-    /// The host that a client asks usually.
+    /// The host that a client currently uses.
     pub(super) fn host(&self, which: usize) -> usize {
         self.all[which].host
     }
@@ -121,12 +121,12 @@ impl Clients {
         self.last
     }
 
-    /// What [`Clients::next`] will give.
+    /// The number that [`Clients::next`] will return.
     pub(super) fn peek_next(&self) -> u64 {
         self.last + 1
     }
 
-    /// What nodes are asked to see that they have shown before.
+    /// The pending requests, in the form that the read watermark check takes.
     pub(super) fn open_shows(&self) -> impl Iterator<Item = Shows> {
         self.requests.values().map(Request::shows)
     }
@@ -135,17 +135,17 @@ impl Clients {
         i64::try_from(self.next()).unwrap_or(i64::MAX)
     }
 
-    /// A packet with a transaction leaves over a link, as its sender calls it.
+    /// Records a request that a node forwards over `link`.
     pub(super) fn passes_on(&mut self, link: LinkId, id: u64, log: LogId, kind: SqlKind) {
         self.passed_on.insert((link, id), (log, Acknowledged::of(kind)));
     }
 
-    /// The answer leaves; `link` is what the asker calls it.
+    /// Removes a forwarded request that is being answered. `link` is the forwarding node's link id.
     pub(super) fn answers(&mut self, link: LinkId, id: u64) -> Option<(LogId, Acknowledged)> {
         self.passed_on.remove(&(link, id))
     }
 
-    /// Nothing more comes over a link.
+    /// Forgets the requests forwarded over a link that has closed.
     pub(super) fn link_ends(&mut self, link: LinkId) {
         let all = (link, 0)..=(link, u64::MAX);
         let gone: Vec<(LinkId, u64)> = self.passed_on.range(all).map(|(key, _)| *key).collect();
@@ -155,14 +155,14 @@ impl Clients {
     }
 }
 
-/// What an answer to a request promises.
+/// The kind of write that a successful reply acknowledges.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Acknowledged {
-    /// Nothing: it reads.
+    /// The request commits no write.
     Nothing,
-    /// A write of the owner's own.
+    /// A write that the current owner executed itself.
     Write,
-    /// A write in a session, perhaps of an owner before.
+    /// A write in a session, which a previous owner may have executed.
     Once,
 }
 
@@ -184,7 +184,7 @@ impl Acknowledged {
 }
 
 impl World {
-    /// It is a client's turn.
+    /// Sends a client's next request, unless it is still waiting, and schedules its next turn.
     pub(super) fn client(&mut self, which: usize) -> Verdict {
         if self.peace.is_some() {
             return Ok(());
@@ -193,7 +193,7 @@ impl World {
         let wait = 1 + self.client_dice.tailed(plan.every_ms * MS);
         self.queue.push(self.now + wait, What::Client(which));
         if let Some(id) = self.clients.all[which].waits {
-            // A process that has ended answers nobody.
+            // A request is lost if the process that received it has stopped.
             let gone = self.clients.requests.get(&id).is_none_or(|r| !self.is_now(r.by));
             if !gone {
                 return Ok(());
@@ -258,7 +258,8 @@ impl World {
         Ok(())
     }
 
-    /// The log that a host takes a shard's name for.
+    /// Resolves a shard name in a host's configuration. Returns `None` if the host is down or
+    /// paused.
     pub(super) fn shard_at(
         &self,
         host: usize,
@@ -271,7 +272,7 @@ impl World {
         Some((node.cluster()?, shard.shard.log))
     }
 
-    /// Hands a transaction to a node.
+    /// Submits a SQL request to a node and returns its id.
     pub(super) fn ask(
         &mut self,
         host: usize,
@@ -298,31 +299,32 @@ impl World {
         let (who, log) = (held.client.map_or(Lane::Operators, Lane::Client), Some(held.asked.log));
         let (ask, what) = (Ask::Request(id), &held.asked.operation);
         let told = Told::Asks { ask, who, host: Some(host), log, what };
-        tell!(self, told, "host {host} is asked {id}: {:?} {:?}", held.asked, request.kind);
+        tell!(self, told, "host {host} receives request {id}: {:?} {:?}", held.asked, request.kind);
         self.counts.add(Count::Requests);
         self.clients.requests.insert(id, held);
         self.deliver(host, Input::Sql { id: CommandId(id), request }, false)?;
         Ok(id)
     }
 
-    /// A node answers a transaction. What it was asked by a client is checked there; what it
-    /// promises as the owner, here.
+    /// Handles a node's reply to a SQL request. Queues the checks of the reply itself and, in case
+    /// the node is the owner, of the write quorum.
     pub(super) fn sql_replied(&mut self, host: usize, id: CommandId, reply: &Reply) -> Verdict {
         if let Some(verdict) = self.snapshot_replied(id, reply) {
             return verdict;
         }
         let told = Told::Answered(Ask::Request(id.0), Became::from(reply));
-        tell!(self, told, "host {host} answers {}: {reply:?}", id.0);
+        tell!(self, told, "host {host} replies to {}: {reply:?}", id.0);
         let by = self.run_of(host);
         let wrong = |what: &str| {
-            let detail = format!("host {host} answers transaction {} with {reply:?}: {what}", id.0);
-            Err(Violation::new("answered-wrongly", detail))
+            let detail =
+                format!("host {host} replies to request {} with {reply:?}, but {what}", id.0);
+            Err(Violation::new("unexpected-reply", detail))
         };
         let Some(request) = self.clients.requests.remove(&id.0) else {
-            return wrong("nobody asked, or it was answered before");
+            return wrong("no such request is pending");
         };
         if request.by != by {
-            return wrong("it was asked of another");
+            return wrong("it was sent to another process");
         }
         let (log, promises) = (request.asked.log, request.promises);
         self.late.push(super::outputs::Late::Promises(log, promises, reply.clone()));
@@ -400,7 +402,8 @@ impl World {
         }
     }
 
-    /// What the node of a host goes by when it acknowledges a write, if it ran it itself.
+    /// Describes the write that a reply acknowledges, or returns `None` unless this host's node
+    /// acknowledged a write as the owner.
     pub(super) fn promise(
         &self,
         host: usize,
@@ -417,7 +420,8 @@ impl World {
             | Reply::Stepped { .. }
             | Reply::Failed(_) => return None,
         };
-        // What changed nothing says where the copy stood, which is committed and no more.
+        // A write that changed no rows only reports the copy's position, which is committed but
+        // need not meet the write quorum.
         if !rows.is_empty() && rows.iter().all(|rows| rows.affected == 0) {
             return None;
         }
@@ -428,10 +432,12 @@ impl World {
             Acknowledged::Write => {
                 self.checks.shard(cluster, log)?.leaders.get(&at.term) == Some(&node.id())
             }
-            // Whoever owns the shard now knows what was done before, and goes by what holds now.
+            // The current owner answers retries of earlier writes, using the current quorum
+            // settings.
             Acknowledged::Once => node.shard(log)?.log().is_leader(),
         };
-        // Not always that of its own log: whoever is out is told of newer terms, and goes by them.
+        // Use the configuration that the node acts on. For a removed server, that is a relayed one,
+        // newer than its own log.
         let shard = node.present()?.shard_of(log).filter(|_| ran)?;
         let mode = shard.database.settings.execution_mode;
         let asynchronous = mode == ExecutionMode::Asynchronous;

@@ -1,4 +1,5 @@
-//! One input to one node, and everything it causes.
+//! Delivers an input to a node, executes the resulting outputs, and checks the node's new Raft
+//! state.
 
 use quorate_core::{Index, Input, LogId};
 
@@ -11,13 +12,14 @@ use crate::outcome::{Verdict, Violation};
 use crate::trace::tell;
 use crate::view::{Kind, Told};
 
-/// How many inputs may come without time passing before a node counts as one that never rests.
+/// The number of consecutive timer inputs without time advancing after which a node counts as
+/// busy-looping.
 const SPINS_MAX: u32 = 100_000;
-/// A socket's buffer holds so many datagrams while nobody reads them.
+/// The inbox size above which a paused process drops datagrams, like a full socket buffer.
 const DATAGRAMS_WAITING_MAX: usize = 256;
 
 impl World {
-    /// Hands an input to a host's process, or keeps it while that is stopped.
+    /// Delivers an input to a host's process, or queues it if the process is paused.
     pub(super) fn deliver(&mut self, host: usize, input: Input, pre_vote: bool) -> Verdict {
         let held = &mut self.hosts[host];
         if held.node.is_none() {
@@ -51,7 +53,7 @@ impl World {
         self.settle(host, pre_vote)
     }
 
-    /// Carries out all that a node wants done, and looks at what it has become.
+    /// Executes all pending outputs of a node and runs the checks on its new state.
     pub(super) fn settle(&mut self, host: usize, pre_vote: bool) -> Verdict {
         let dies_after = self.draw_death();
         let mut outputs = 0;
@@ -60,7 +62,7 @@ impl World {
                 tell!(
                     self,
                     Told::at(host, Kind::Life),
-                    "host {host} dies after {outputs} outputs of one input"
+                    "host {host} crashes after {outputs} outputs of one input"
                 );
                 self.observe(host, false)?;
                 self.observe_shards(host, false)?;
@@ -75,9 +77,10 @@ impl World {
             }
         }
         if let Some(node) = self.hosts[host].node.as_ref() {
-            bounded(node.id(), "outputs of one input", outputs, OUTPUTS_MAX)?;
+            bounded(node.id(), "outputs for one input", outputs, OUTPUTS_MAX)?;
         }
-        // One that has stopped writes no more: what it would have written is not there to compare.
+        // A node that has stopped submits no more writes, so its disk may lag behind its in-memory
+        // state.
         self.observe(host, self.stopped[host].is_none())?;
         self.observe_shards(host, self.stopped[host].is_none())?;
         self.check_late(host)?;
@@ -94,19 +97,19 @@ impl World {
         dies.then(|| self.fault_dice.index(6))
     }
 
-    /// The timer of a host is due.
+    /// Fires a host's timer.
     pub(super) fn timer(&mut self, host: usize) -> Verdict {
         self.due[host] = NEVER;
         let held = &mut self.hosts[host];
         held.spins += 1;
         if held.spins > SPINS_MAX {
-            let detail = format!("host {host} wakes again and again at {} ns", self.now);
-            return Err(Violation::new("node-does-not-rest", detail));
+            let detail = format!("host {host} keeps setting an expired timer at {} ns", self.now);
+            return Err(Violation::new("node-busy-loop", detail));
         }
         self.deliver(host, Input::Timer, false)
     }
 
-    /// Asks the node when it wants to be woken; timers are a little late.
+    /// Schedules a host's timer for its node's next timeout, plus a small delay.
     pub(super) fn reset_timer(&mut self, host: usize) {
         let held = &mut self.hosts[host];
         let due = match (&held.node, held.paused) {
@@ -125,7 +128,8 @@ impl World {
         self.due[host] = due.max(self.now).saturating_add(late);
     }
 
-    /// Looks at what the log of a node has become. `whole`: all its outputs were carried out.
+    /// Checks changes to a node's term, role and commit index in the configuration log. `whole`
+    /// says whether all of its outputs were executed.
     fn observe(&mut self, host: usize, whole: bool) -> Verdict {
         let held = &self.hosts[host];
         let (Some(node), Some(dir)) = (held.node.as_ref(), held.dir) else { return Ok(()) };
@@ -138,10 +142,11 @@ impl World {
         let id = node.id();
         if term < seen.term || commit < seen.commit {
             let detail = format!(
-                "{id:?} goes back from term {} commit {} to term {term} commit {commit}",
+                "{id:?} regressed from term {}, commit index {} to term {term}, commit index \
+                 {commit}",
                 seen.term, seen.commit
             );
-            return Err(Violation::new("node-went-back", detail));
+            return Err(Violation::new("raft-state-regressed", detail));
         }
         let directory = self.disks.get(dir);
         if leads && (!seen.leads || term > seen.term) {
@@ -160,12 +165,12 @@ impl World {
             tell!(
                 self,
                 Told::Log(host, Kind::Leads, LogId::CONFIGURATION),
-                "host {host} {id:?} LEADS in term {term}, joint {joint}, by {sway:?}"
+                "host {host} {id:?} becomes leader in term {term}, joint {joint}, by {sway:?}"
             );
         }
         let led = if leads { Some(term) } else { seen.leads.then_some(seen.term) };
         let mut known = seen.commit;
-        // A founder's commit rests on nothing but its own disk.
+        // A bootstrapping node commits with its own disk alone.
         let alone =
             directory.written_log.membership().is_some_and(|m| m.voters().into_iter().eq([id]));
         if commit > seen.commit && (whole || led.is_some() || alone) {
@@ -207,7 +212,7 @@ impl World {
 }
 
 impl World {
-    /// Looks at what the logs of shards of a node have become.
+    /// Checks changes to a node's term, role and commit index in each shard.
     fn observe_shards(&mut self, host: usize, whole: bool) -> Verdict {
         if self.plan.databases.is_none() {
             return Ok(());
@@ -223,18 +228,18 @@ impl World {
                 changed.push((log, seen, now));
             }
             let pump = held.engines.get(&log).and_then(|pump| pump.transaction);
-            // Whoever was stopped meanwhile may not have heard yet that it was run.
+            // A node that was paused may not have received the engine's reply yet.
             let unheard =
                 |input: &Input| matches!(input, Input::Engine { log: of, .. } if *of == log);
             let pump = pump.filter(|_| !held.inbox.iter().any(unheard));
             if let Some(term) = pump.filter(|term| !now.leads || *term != now.term)
                 && whole
-                // What takes the place of another copy ends what is open in that.
+                // Replacing a copy discards its open transaction.
                 && shard.is_open()
             {
                 let detail = format!(
-                    "host {host} keeps a transaction of {log:?} open that was run in term {term}; \
-                     it is in term {} and leads: {}",
+                    "host {host} keeps a transaction of {log:?} from term {term} open in term {} \
+                     (is leader: {})",
                     now.term, now.leads
                 );
                 return Err(Violation::new("transaction-outlives-term", detail));
@@ -257,8 +262,8 @@ impl World {
         let (Some(node), Some(dir)) = (held.node.as_ref(), held.dir) else { return Ok(()) };
         let id = node.id();
         if now.term < seen.term || now.commit < seen.commit {
-            let detail = format!("{id:?} goes back in {log:?} from {seen:?} to {now:?}");
-            return Err(Violation::new("node-went-back", detail));
+            let detail = format!("{id:?} regressed in {log:?} from {seen:?} to {now:?}");
+            return Err(Violation::new("raft-state-regressed", detail));
         }
         let directory = self.disks.get(dir);
         let Some(raft) = node.shard(log).map(|shard| shard.log()) else { return Ok(()) };
@@ -274,14 +279,14 @@ impl World {
             tell!(
                 self,
                 Told::Log(host, Kind::Leads, log),
-                "host {host} {id:?} LEADS {log:?} in term {}",
+                "host {host} {id:?} becomes leader of {log:?} in term {}",
                 now.term
             );
         }
         let led = if now.leads { Some(now.term) } else { seen.leads.then_some(seen.term) };
         let mut known = seen.commit;
         if now.commit > seen.commit && (whole || led.is_some()) {
-            // Up to this moment they held all that was committed.
+            // Record which copies were caught up until this commit.
             self.checks.were_whole(&self.disks, directory, log, now.commit);
             let decided = self.checks.commits(&self.disks, directory, mind, now.commit, led)?;
             if decided.is_some() {

@@ -1,5 +1,5 @@
-//! The engines of a process: calls take time, every one may fail, and a crash leaves what a disk
-//! would leave.
+//! Simulated SQL engines. Calls take time and may fail, and a crash keeps only what a real disk
+//! would keep.
 
 use std::collections::VecDeque;
 
@@ -18,24 +18,24 @@ use crate::random::Dice;
 use crate::trace::tell;
 use crate::view::{Kind, Told};
 
-/// The most calls of one engine that may be unanswered.
+/// The maximum number of pending calls per engine.
 const CALLS_MAX: usize = 16;
 
 /// The engine of one copy in one process.
 #[derive(Debug, Default)]
 pub struct Pump {
-    /// Calls that are not carried out yet, oldest first, and the term in which each was made.
+    /// The pending calls, oldest first, each with the term in which it was made.
     pub calls: VecDeque<(Call, Term)>,
-    /// The copy that is open.
+    /// The generation that is open.
     pub open: Option<Generation>,
-    /// The epoch in which a call has failed: nothing more of it is carried out.
+    /// The epoch in which a call failed. Further calls of that epoch are dropped.
     failed: u64,
-    /// A transaction is open, which was run in this term.
+    /// The term in which the open transaction was executed, if one is open.
     pub transaction: Option<Term>,
 }
 
 impl World {
-    /// A node calls the engine of a copy.
+    /// Queues a node's call to the engine of a copy.
     pub(super) fn call_engine(&mut self, host: usize, log: LogId, call: Call) -> Verdict {
         tell!(
             self,
@@ -65,7 +65,8 @@ impl World {
             CallKind::Begin(..) => {
                 self.late.push(super::outputs::Late::Executes(log));
             }
-            // What a finish has come to is told with its answer, as of a batch.
+            // The reply to `Finish` determines whether a transaction is open afterwards, as for a
+            // batch.
             CallKind::Commit(..)
             | CallKind::Rollback
             | CallKind::Finish
@@ -81,7 +82,7 @@ impl World {
         }
         match &held.node {
             Some(node) => {
-                crate::checks::bounded(node.id(), "calls of an engine", waiting, CALLS_MAX)
+                crate::checks::bounded(node.id(), "pending engine calls", waiting, CALLS_MAX)
             }
             None => Ok(()),
         }
@@ -96,7 +97,7 @@ impl World {
         hangs + wait + more + self.hosts[host].engines_slow
     }
 
-    /// A node lets a copy go.
+    /// Closes the engine of a copy, discarding any open transaction.
     pub(super) fn close_engine(&mut self, host: usize, log: LogId) {
         tell!(self, Told::Log(host, Kind::Copies, log), "host {host} closes the engine of {log:?}");
         let pump = self.hosts[host].engines.remove(&log);
@@ -108,7 +109,7 @@ impl World {
         }
     }
 
-    /// The oldest call of an engine is carried out.
+    /// Executes an engine's oldest pending call and delivers the reply.
     pub(super) fn engine(&mut self, by: RunRef, log: LogId) -> Verdict {
         if !self.is_now(by) {
             return Ok(());
@@ -139,12 +140,12 @@ impl World {
         tell!(
             self,
             Told::Log(host, Kind::Copies, log),
-            "host {host} {log:?} engine says {answer:?}"
+            "host {host} {log:?} engine returns {answer:?}"
         );
         self.deliver(host, Input::Engine { log, epoch: call.epoch, answer }, false)
     }
 
-    /// What a sync could not write the system may have let go of: all from some commit on.
+    /// Drops a random suffix of the unsynced commits, as an OS may do after a failed fsync.
     fn lose_unsynced(&mut self, host: usize, dir: DirId, log: LogId) {
         let open = self.hosts[host].engines.get(&log).and_then(|pump| pump.open);
         let copy = open.and_then(|g| self.disks.get_mut(dir).files(log).copy(g));
@@ -152,7 +153,7 @@ impl World {
         copy.lose_after(draw_kept(&mut self.engine_dice, &mut self.counts, copy.unsynced()));
     }
 
-    /// Nothing more of that epoch is carried out; what was open is undone.
+    /// Fails an engine for the rest of `epoch` and rolls back its open transaction.
     fn give_up(&mut self, host: usize, dir: DirId, log: LogId, epoch: u64) {
         let Some(pump) = self.hosts[host].engines.get_mut(&log) else { return };
         (pump.failed, pump.transaction) = (epoch, None);
@@ -162,7 +163,7 @@ impl World {
         }
     }
 
-    /// A call that fails by itself, and whether it is done all the same.
+    /// Draws a fault for a call, together with whether the call takes effect despite the error.
     fn draw_fault(&mut self, host: usize, what: &CallKind) -> Option<(Fault, bool)> {
         let writes = !matches!(what, CallKind::Rollback | CallKind::Query(..));
         if self.hosts[host].full && writes {
@@ -177,7 +178,7 @@ impl World {
         if matches!(what, CallKind::Commit(..)) {
             self.counts.add(Count::CommitsFailed);
         }
-        // A write whose error came from its last step may have been done.
+        // A write that fails in its last step may still have taken effect.
         let done = matches!(what, CallKind::Commit(..) | CallKind::Apply(..) | CallKind::Sync)
             && self.engine_dice.one_in(2);
         let text = "input/output error".to_owned();
@@ -209,7 +210,7 @@ impl World {
         let files = self.disks.get_mut(dir).files(log);
         let rotten = open.is_some_and(|g| files.rotten.contains(&g));
         let Some(at) = open.and_then(|g| files.copy(g)).map(|copy| copy.position()) else {
-            let detail = format!("host {host} asks for {what:?} of {log:?} before it is open");
+            let detail = format!("host {host} calls {what:?} on {log:?} before opening the copy");
             return Err(Violation::new("engine-not-open", detail));
         };
         if rotten && !matches!(what, CallKind::Rollback) {
@@ -218,7 +219,8 @@ impl World {
         if let CallKind::Execute(..) | CallKind::Begin(..) = what {
             self.executes_on_all((host, dir), log, at, asked)?;
         }
-        // Now and then the first transaction takes so long that the others are left for the next call.
+        // Occasionally the first transaction uses up the batch's time limit, leaving the rest for
+        // the next call.
         let slow = matches!(what, CallKind::Execute(batch, _) if batch.len() > 1)
             && self.engine_dice.one_in(8);
         let copy = open.and_then(|g| self.disks.get_mut(dir).files(log).copy(g));
@@ -234,7 +236,7 @@ impl World {
         ) = &answer
         {
             let detail = format!("host {host} {log:?} {what:?}: {fault}");
-            return Err(Violation::new("copy-does-not-follow", detail));
+            return Err(Violation::new("copy-rejects-entry", detail));
         }
         self.note_open(host, log, &answer);
         if matches!(what, CallKind::Commit(..) | CallKind::Apply(..)) {
@@ -246,7 +248,7 @@ impl World {
         })
     }
 
-    /// Whether a transaction is open now, by what a call has come to.
+    /// Updates from a call's reply whether the engine has an open transaction.
     fn note_open(&mut self, host: usize, log: LogId, answer: &Result<Answer, Fault>) {
         let open = match answer {
             Ok(Answer::Begun) => true,
@@ -283,7 +285,7 @@ impl World {
         let opened = opened.and_then(|copy| Ok((copy.position(), copy.notes()?)));
         let (at, notes) = match opened {
             Ok(opened) => opened,
-            // Its database was dropped, which this node has forgotten.
+            // The database was dropped, but this node no longer knows that.
             Err(fault) if self.was_dropped(dir, log) => return Ok(Err(fault)),
             Err(fault) => {
                 let detail = format!("host {host} {log:?}: {fault}");
@@ -293,14 +295,14 @@ impl World {
         if let Some(pump) = self.hosts[host].engines.get_mut(&log) {
             pump.open = Some(generation);
         }
-        // That it is another one the node has to find out; whatever it does with it is looked at.
+        // The node must detect a misplaced copy itself. Any later use of it is still checked.
         if !misplaced {
             self.compare_copy(host, dir, log)?;
         }
         Ok(Ok(Answer::Opened(at, notes)))
     }
 
-    /// Whether the database of a log is known to be gone.
+    /// Whether the committed configuration no longer contains the shard with this log.
     pub(super) fn was_dropped(&self, dir: DirId, log: LogId) -> bool {
         let cluster = self.disks.get(dir).written_log.cluster;
         let ledger = cluster.and_then(|cluster| self.checks.known(cluster));
@@ -308,7 +310,7 @@ impl World {
         document.is_some_and(|document| document.shard_of(log).is_none())
     }
 
-    /// A copy at a position holds what every copy holds there.
+    /// Checks the open copy's content, sessions and shard name against the reference model.
     fn compare_copy(&mut self, host: usize, dir: DirId, log: LogId) -> Verdict {
         let open = self.hosts[host].engines.get(&log).and_then(|pump| pump.open);
         let directory = self.disks.get_mut(dir);
@@ -320,18 +322,19 @@ impl World {
         ledger.content.agrees(&format!("host {host} {log:?}"), &held)?;
         let noted = copy.noted();
         ledger.content.sessions.agrees(&format!("host {host} {log:?}"), held.at, noted)?;
-        // It says of which shard it is from its first entry on.
+        // A copy stores the name of its shard from its first entry on.
         let document = cluster.and_then(|cluster| self.checks.known(cluster)?.document());
         let right = document.map(|document| Name::new(document.origin, log).note().value);
         let named = noted.get(&Name::KEY);
         if held.at.index > Index::ZERO && right.is_some_and(|right| named != Some(&right)) {
-            let detail = format!("host {host} {log:?}: its copy calls itself {named:?}");
+            let detail =
+                format!("host {host} {log:?}: the copy stores the wrong shard name {named:?}");
             return Err(Violation::new("copy-misnamed", detail));
         }
         Ok(())
     }
 
-    /// A reader of a copy has come to its end.
+    /// Executes a read-only call and delivers the reply.
     pub(super) fn query(&mut self, by: RunRef, log: LogId, call: Call) -> Verdict {
         let Some(dir) = self.hosts[by.host].dir.filter(|_| self.is_now(by)) else { return Ok(()) };
         let open = self.hosts[by.host].engines.get(&log).and_then(|pump| pump.open);
@@ -370,7 +373,8 @@ impl World {
         self.deliver(by.host, Input::Engine { log, epoch: call.epoch, answer }, false)
     }
 
-    /// Whoever runs transactions has every entry of its log with content in the copy.
+    /// Checks that an owner executes transactions only on a copy that has applied all content from
+    /// earlier terms.
     fn executes_on_all(
         &self,
         (host, dir): (usize, DirId),
@@ -379,7 +383,7 @@ impl World {
         asked: Term,
     ) -> Verdict {
         let shard = self.hosts[host].node.as_ref().and_then(|node| node.shard(log));
-        // What comes from an earlier term is undone as soon as it has run.
+        // A call from an earlier term is harmless, because it is rolled back right after it runs.
         let leads = shard.filter(|s| s.log().is_leader() && s.log().term() == asked);
         let (Some(shard), Some(held)) = (leads, self.disks.get(dir).written(log)) else {
             return Ok(());
@@ -391,15 +395,16 @@ impl World {
             return Ok(());
         }
         let detail = format!(
-            "host {host} runs transactions of {log:?} on a copy at {}, its log has {least:?} of \
-             an earlier term",
+            "host {host} executes transactions of {log:?} on a copy at index {}, but its log has \
+             entry {least:?} from an earlier term",
             at.index
         );
-        Err(Violation::new("executed-behind", detail))
+        Err(Violation::new("executed-on-stale-copy", detail))
     }
 
-    /// The process is gone: what was under way is done or not, what was open is undone, and if the
-    /// power has failed, what was not synced is gone, from some commit on.
+    /// Simulates a crash of a host's engines. The call in progress may or may not take effect, and
+    /// open transactions are rolled back. A power loss also drops a random suffix of the unsynced
+    /// commits.
     pub(super) fn crash_engines(&mut self, host: usize, power: bool) {
         let Some(dir) = self.hosts[host].dir else { return };
         let pumps = std::mem::take(&mut self.hosts[host].engines);
@@ -429,7 +434,7 @@ impl World {
             }
             self.lose_names(dir, log);
             let Files { held, .. } = self.disks.get_mut(dir).files(log);
-            // What was received and not put in place yet was never synced.
+            // A partially received file has never been synced.
             if let Some(incoming) = &mut held.incoming {
                 incoming.truncate(self.engine_dice.index(incoming.len() + 1));
             }
@@ -441,7 +446,7 @@ impl World {
     }
 }
 
-/// How many of a copy's unsynced commits are left.
+/// Draws how many of a copy's unsynced commits survive.
 fn draw_kept(dice: &mut Dice, counts: &mut Counts, unsynced: usize) -> usize {
     let kept = dice.index(unsynced + 1);
     if kept < unsynced {

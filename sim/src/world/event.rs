@@ -1,4 +1,4 @@
-//! What can happen next.
+//! The events in the simulator's queue.
 
 use std::net::SocketAddr;
 
@@ -12,171 +12,172 @@ use crate::disk::DirId;
 use crate::network::{LinkRef, Parcel, Side};
 use crate::view::Mark;
 
-/// One run of a host's process: what was meant for an earlier one is void.
+/// Identifies one process on a host. Events addressed to an earlier process are ignored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct RunRef {
-    /// Which host.
+    /// The host's index.
     pub host: usize,
-    /// Which of its runs.
+    /// The number of times that the host had been started when this process began.
     pub run: u32,
 }
 
-/// An event of the world.
+/// An event in the simulation.
 #[derive(Clone, Debug)]
 pub enum What {
-    /// A host gets the newest release.
+    /// A host is upgraded to the newest release.
     Upgrade(usize),
     /// A datagram arrives.
     Datagram {
-        /// Where.
+        /// The receiving host.
         to: usize,
-        /// From where.
+        /// The sender's address.
         from: SocketAddr,
-        /// As what it is recorded.
+        /// The id in the recording, if the run is recorded.
         mark: Option<Mark>,
-        /// What it holds.
+        /// The payload.
         bytes: Bytes,
     },
     /// A packet arrives.
     Packet {
-        /// On which link.
+        /// The link.
         link: LinkRef,
-        /// At which end.
+        /// The receiving end.
         side: Side,
-        /// What.
+        /// The packet.
         parcel: Parcel,
     },
-    /// Somebody who dials arrives at the host that he dialled.
+    /// A dial reaches its target address.
     Knock {
-        /// Who dials.
+        /// The dialing process.
         by: RunRef,
-        /// What he dialled.
+        /// The dialed address.
         addr: SocketAddr,
-        /// As what it is recorded.
+        /// The id in the recording, if the run is recorded.
         mark: Option<Mark>,
     },
-    /// The handshake is done at one end.
+    /// The handshake completes at one end of a link.
     LinkUp {
-        /// Of which link.
+        /// The link.
         link: LinkRef,
-        /// Which end.
+        /// The end that is notified.
         side: Side,
     },
-    /// One end finds that its link is gone.
+    /// One end notices that its link is down.
     LinkDown {
-        /// Which link.
+        /// The link.
         link: LinkRef,
-        /// Which end.
+        /// The end that is notified.
         side: Side,
     },
-    /// What could not be sent towards one end is tried again.
+    /// The packets that a partition blocked are retried.
     Retransmit {
-        /// On which link.
+        /// The link.
         link: LinkRef,
-        /// Towards which end.
+        /// The receiving end.
         side: Side,
     },
-    /// A dial has come to nothing.
+    /// A dial fails.
     DialFailed {
-        /// Whose.
+        /// The dialing process.
         by: RunRef,
-        /// What was dialled.
+        /// The dialed address.
         addr: SocketAddr,
-        /// Why.
+        /// The cause of the failure.
         error: DialError,
     },
-    /// A host learns that it was dialled by somebody who could not authenticate.
+    /// A process learns that an incoming connection failed to authenticate.
     Refused {
-        /// Who learns it.
+        /// The process that refused the connection.
         by: RunRef,
-        /// Who it was.
+        /// The dialer's address.
         from: SocketAddr,
     },
-    /// The oldest outstanding batch of a directory is durable.
+    /// The oldest pending batch of a directory becomes durable.
     Synced {
-        /// Which directory.
+        /// The directory.
         dir: DirId,
-        /// As it was opened by that run.
+        /// The process that submitted the batch.
         by: RunRef,
     },
-    /// The oldest call of an engine has come to its end.
+    /// The oldest pending call of an engine completes.
     Engine {
-        /// As it was opened by that run.
+        /// The calling process.
         by: RunRef,
-        /// Whose copy.
+        /// The shard's log.
         log: LogId,
     },
-    /// The oldest call to the files of a copy has come to its end.
+    /// The oldest pending file operation of a copy completes.
     Files {
-        /// As it was asked by that run.
+        /// The calling process.
         by: RunRef,
-        /// Whose copy.
+        /// The shard's log.
         log: LogId,
     },
-    /// A reader of a copy has come to its end.
+    /// A read-only call on a copy completes.
     Query {
-        /// As it was opened by that run.
+        /// The calling process.
         by: RunRef,
-        /// Whose copy.
+        /// The shard's log.
         log: LogId,
-        /// What was asked.
+        /// The call.
         call: Box<Call>,
     },
-    /// It is a client's turn.
+    /// A direct client may send its next request.
     Client(usize),
-    /// It is the turn of an operation in a session.
+    /// An exactly-once operation is due for its next attempt.
     Once {
-        /// Which.
+        /// The operation's id.
         operation: u64,
-        /// Only if no other turn was planned for it since.
+        /// The event is ignored unless this is still the operation's latest turn.
         turn: u32,
     },
-    /// Something happens to clients that go on with another server.
+    /// An event of a failover client or its connections.
     Failover(Happening),
-    /// A host's disk has space again.
+    /// A host's disk has free space again.
     Emptied(usize),
-    /// Engines of a host are as fast as before.
+    /// A host's engines return to normal speed.
     HastenEngines(usize),
-    /// Entries of a log were read from a disk.
+    /// A read of log entries from disk completes.
     LogRead {
-        /// From which directory.
+        /// The directory.
         dir: DirId,
-        /// For that run.
+        /// The reading process.
         by: RunRef,
-        /// Of which log.
+        /// The log.
         log: LogId,
-        /// What was asked for.
+        /// The requested range.
         read: LogRead,
     },
-    /// A transport has counted what went over its links, for that run.
+    /// The transport reports its traffic counters to a process.
     Traffic(RunRef),
-    /// A fault or an operator's order, by its place in the schedule.
+    /// The action at this index of the schedule is due.
     Act(usize),
-    /// A partition ends.
+    /// The partition with this id heals.
     Heal(u32),
-    /// Links of a host are as fast as before.
+    /// A host's links return to normal speed.
     Hasten(usize),
-    /// A disk is as fast as before.
+    /// A host's disk returns to normal speed.
     HastenDisk(usize),
-    /// A host starts (again).
+    /// A host starts or restarts.
     Start {
-        /// Which.
+        /// The host's index.
         host: usize,
-        /// Only if it has not been started since.
+        /// The host's start count when this was scheduled. The event is ignored if it has started
+        /// since.
         run: u32,
     },
-    /// A process learns where its host is reached.
+    /// A process learns its host's address.
     Located(RunRef),
     /// The discovery provider of a process starts to answer.
     ProviderRecovered(RunRef),
-    /// An operator does what that process asked for when it found part of its log unreadable.
+    /// An operator replaces a node that reported an unreadable log.
     Renew(RunRef),
-    /// A process that was stopped goes on.
+    /// A paused process resumes.
     Resume(RunRef),
-    /// Every fault ends.
+    /// All faults end and the fault-free phase begins.
     Peace,
-    /// An operator looks for clusters that have lost their quorum for good.
+    /// An operator may run an unsafe recovery on clusters that have permanently lost their quorum.
     Rescue,
-    /// Has the world converged?
+    /// The periodic convergence check runs.
     Watch,
 }

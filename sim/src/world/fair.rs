@@ -1,20 +1,22 @@
-//! Which old disks may come back.
+//! Decides when a stale data directory (rolled back or superseded by a clone) may be started.
 //!
-//! A restored or copied directory lacks what its node promised since, and only its peers can know:
-//! they remember the last start that they acknowledged. No protocol can find out a directory whose
-//! later promises nobody alive knows of, as when the only other node that saw them is lost too, or
-//! when the old copy could decide by itself. So an old copy `r` of node `a` is started only if
+//! A stale directory lacks the votes and entries that its node has acknowledged since. Only peers
+//! can detect this, because they remember the node's latest incarnation. No protocol can detect it
+//! if no surviving peer knows a later incarnation, or if the stale directory is a quorum on its
+//! own. The simulator therefore starts a stale directory `r` of node `a` only if all of the
+//! following hold:
 //!
-//! 0. `r` belongs to a cluster: else it would found or join one under an id that is in use;
-//! 1. `a` alone is not a quorum of the membership in force in `r`, of no log in it;
-//! 2. every other directory that may still take part in `a`'s cluster, and is not wiped, durably
-//!    remembers a start of `a` that `r` does not know; those of servers that were away all the time
-//!    included, for they could make a quorum of an old membership with it;
-//! 3. the same still holds for every old copy that is at large already, so that two old copies
-//!    cannot vouch for each other.
+//! 1. `r` belongs to a cluster. Otherwise it would bootstrap or join one with a node id that is in
+//!    use.
+//! 2. `a` alone is not a quorum of any log in `r`.
+//! 3. Every other directory that may still take part in the cluster durably records an incarnation
+//!    of `a` that `r` does not know. This includes servers that have been down all along, because
+//!    they could form a quorum of an old membership with `r`.
+//! 4. The same remains true for every other stale directory that may still start, so that two of
+//!    them cannot vouch for each other.
 //!
-//! Then every peer that it meets sends it away as `StaleDisk`, and the world behaves as if `a` were
-//! lost for good, which is always safe.
+//! Every peer then rejects `r` with `StaleDisk`, which is equivalent to losing `a` permanently and
+//! is always safe.
 
 use quorate_core::{LogId, NodeId, Recovered};
 
@@ -23,13 +25,13 @@ use crate::checks::quorum::is_enough;
 use crate::disk::{DirId, Directory, Shadow};
 
 impl World {
-    /// Whether the directory `dir`, itself an old copy, may be started.
+    /// Whether the stale directory `dir` may be started.
     pub(super) fn is_fair_to_start(&self, dir: DirId) -> bool {
         let directory = self.disks.get(dir);
         self.is_known_stale(dir, &directory.durable, None)
     }
 
-    /// Whether `old` may be put back into `dir`.
+    /// Whether `dir` may be rolled back to the state `old`.
     pub(super) fn is_fair_to_restore(&self, dir: DirId, old: &Recovered) -> bool {
         if !self.is_known_stale(dir, old, None) {
             return false;
@@ -41,14 +43,14 @@ impl World {
             .all(|(other, d)| self.is_known_stale(other, &d.durable, Some((dir, old))))
     }
 
-    /// An old copy that a host may still start.
+    /// Whether a directory is stale and its host may still start it.
     fn is_at_large(&self, dir: DirId, directory: &Directory) -> bool {
         directory.gone.is_some()
             && self.hosts.iter().any(|h| h.dir == Some(dir) && h.ended.is_none())
     }
 
-    /// Whether all others know a start that `old` does not. `instead`: one of them is about to
-    /// hold that.
+    /// Whether all peers know an incarnation that `old` does not. `instead` substitutes the state
+    /// of a peer that is about to be rolled back.
     fn is_known_stale(
         &self,
         dir: DirId,
@@ -56,13 +58,14 @@ impl World {
         instead: Option<(DirId, &Recovered)>,
     ) -> bool {
         let node = old.identity.node;
-        // Without a cluster it would found or join one under an id that is in use.
+        // Without a cluster, it would bootstrap or join one with a node id that is in use.
         let Some(cluster) = old.identity.cluster else { return false };
         let alone = |log: LogId| {
             let log = Shadow::of(old, log);
             log.membership().is_none_or(|m| is_enough(m, &|id| id == node))
         };
-        // A shard whose only copy is there would be written to before anybody is met.
+        // A shard in which the node alone is a quorum could accept writes before any peer is
+        // contacted.
         let shards = old.logs.keys().filter(|log| **log != LogId::CONFIGURATION);
         if alone(LogId::CONFIGURATION) || shards.copied().any(alone) {
             return false;
@@ -95,7 +98,7 @@ mod tests {
     use crate::plan::Plan;
     use crate::trace::Trace;
 
-    /// A calm world of `hosts` hosts after so many milliseconds.
+    /// A fault-free world with `hosts` hosts, after running for `ms` milliseconds.
     fn world(hosts: usize, ms: u64) -> World {
         let mut world =
             World::new(Plan::calm(3, hosts, 600_000), Fingerprint::default(), Trace::default());
@@ -106,7 +109,7 @@ mod tests {
     fn pass(world: &mut World, ms: u64) {
         let until = world.now + ms * MS;
         while world.now < until {
-            assert!(world.step().expect("a calm world"));
+            assert!(world.step().expect("a fault-free run has no violation"));
         }
     }
 
@@ -115,34 +118,40 @@ mod tests {
     }
 
     #[test]
-    fn an_old_copy_comes_back_only_once_all_others_know_a_start_that_it_does_not() {
+    fn rollback_requires_all_peers_to_know_a_newer_incarnation() {
         let mut world = world(3, 4_000);
         let first = dir(&world, 0);
         let old = world.disks.get(first).durable.clone();
-        assert!(!world.is_fair_to_restore(first, &old), "it is of the present start");
+        assert!(
+            !world.is_fair_to_restore(first, &old),
+            "the backup is from the current incarnation"
+        );
         world.kill(0, false, Some(MS)).expect("killed");
         pass(&mut world, 4_000);
-        assert!(world.is_fair_to_restore(first, &old), "the others know of the restart");
+        assert!(world.is_fair_to_restore(first, &old), "the peers know of the restart");
         let second = dir(&world, 1);
         let forgetful = &mut world.disks.get_mut(second).durable.peer_starts;
         forgetful.remove(&old.identity.node);
-        assert!(!world.is_fair_to_restore(first, &old), "one of them does not");
+        assert!(!world.is_fair_to_restore(first, &old), "one peer does not know of the restart");
     }
 
     #[test]
-    fn a_copy_that_could_decide_alone_or_belongs_to_no_cluster_never_comes_back() {
+    fn never_rolls_back_a_sole_voter_or_a_directory_without_cluster() {
         let mut world = world(1, 4_000);
         let only = dir(&world, 0);
         let old = world.disks.get(only).durable.clone();
         world.kill(0, false, Some(MS)).expect("killed");
         pass(&mut world, 4_000);
-        assert!(!world.is_fair_to_restore(only, &old), "alone it is a quorum");
+        assert!(!world.is_fair_to_restore(only, &old), "the node alone is a quorum");
         let fresh = Recovered::fresh(old.identity.node);
-        assert!(!world.is_fair_to_restore(only, &fresh), "it would found again under its id");
+        assert!(
+            !world.is_fair_to_restore(only, &fresh),
+            "the node would bootstrap again with the same id"
+        );
     }
 
     #[test]
-    fn two_old_copies_do_not_vouch_for_each_other() {
+    fn two_stale_directories_cannot_vouch_for_each_other() {
         let mut world = world(4, 4_000);
         let dirs: Vec<DirId> = (0..2).map(|host| dir(&world, host)).collect();
         let old: Vec<Recovered> =
@@ -159,6 +168,6 @@ mod tests {
             held: old[0].clone(),
             copies: Copies::default(),
         });
-        assert!(!world.is_fair_to_restore(dirs[1], &old[1]), "they would believe each other");
+        assert!(!world.is_fair_to_restore(dirs[1], &old[1]), "the two would accept each other");
     }
 }

@@ -1,4 +1,5 @@
-//! The files of copies: snapshots for others, and full copies that are received.
+//! Simulated file operations on copies: exporting and receiving snapshots, staging restores,
+//! importing and archiving.
 
 use std::collections::VecDeque;
 
@@ -16,19 +17,19 @@ use crate::plan::Step;
 use crate::trace::tell;
 use crate::view::{Kind, Told};
 
-/// The most calls of the files of one copy that may be unanswered.
+/// The maximum number of pending file operations per copy.
 const CALLS_MAX: usize = 512;
 
-/// Calls to the files of one copy that are not carried out yet, oldest first.
+/// The pending file operations of one copy, oldest first.
 pub type FileCalls = VecDeque<CopyCall>;
 
 impl World {
-    /// A node wants something of the files of a copy.
+    /// Queues a node's file operation on a copy.
     pub(super) fn call_files(&mut self, host: usize, log: LogId, call: CopyCall) -> Verdict {
         tell!(
             self,
             Told::Log(host, Kind::Copies, log),
-            "host {host} calls the files of {log:?}: {}",
+            "host {host} starts a file operation on {log:?}: {}",
             brief(&call)
         );
         let by = self.run_of(host);
@@ -49,12 +50,14 @@ impl World {
             self.queue.push(self.now + wait, What::Files { by, log });
         }
         match &held.node {
-            Some(node) => crate::checks::bounded(node.id(), "calls of files", waiting, CALLS_MAX),
+            Some(node) => {
+                crate::checks::bounded(node.id(), "pending file operations", waiting, CALLS_MAX)
+            }
             None => Ok(()),
         }
     }
 
-    /// The oldest call to the files of a copy is carried out.
+    /// Executes a copy's oldest pending file operation and delivers the reply.
     pub(super) fn files(&mut self, by: RunRef, log: LogId) -> Verdict {
         if !self.is_now(by) {
             return Ok(());
@@ -103,7 +106,8 @@ impl World {
         self.deliver(host, Input::Copy { log, answer }, false)
     }
 
-    /// A full copy has come: it is the last one that lies there.
+    /// Counts a completed full sync if the received copy, which is the newest generation, contains
+    /// sessions.
     fn count_copied_sessions(&mut self, dir: DirId, log: LogId) {
         let files = self.disks.get(dir).engines.get(&log);
         let last = files.and_then(|files| files.held.generations.values().next_back());
@@ -128,7 +132,7 @@ impl World {
                 | CopyCall::StageOwn { .. }
                 | CopyCall::FinishStage { .. }
                 | CopyCall::Place { .. }
-                // The backups may lie on another disk.
+                // Archiving can need disk space, because the backups may be on another disk.
                 | CopyCall::Tidy { .. }
         );
         let ppm = self.plan.databases.as_ref().map_or(0, |plan| plan.fail_ppm);
@@ -171,7 +175,7 @@ impl World {
         answer
     }
 
-    /// What was staged is what somebody gave, everywhere.
+    /// Checks a file that was just staged for a restore.
     fn note_staged(&mut self, dir: DirId, log: LogId, stage: Option<StageId>) -> Verdict {
         let directory = self.disks.get(dir);
         let files = directory.engines.get(&log);
@@ -182,7 +186,7 @@ impl World {
         }
     }
 
-    /// What the host held as another node becomes a copy.
+    /// Imports a copy from the directory that the host used in its former cluster.
     fn import(
         &mut self,
         host: usize,
@@ -212,7 +216,7 @@ impl World {
         Ok(())
     }
 
-    /// Whatever happens to files, the copy that a restart would open lies there.
+    /// Checks that the copy that a restart would open still exists.
     fn keeps_live_copy(&self, host: usize, dir: DirId, log: LogId) -> Verdict {
         let directory = self.disks.get(dir);
         let live = directory.durable.logs.get(&log).and_then(|held| held.copy);
@@ -221,28 +225,31 @@ impl World {
         if files.is_some_and(|files| files.held.generations.contains_key(&live)) {
             return Ok(());
         }
-        // That of a shard which is no more goes to the backups.
+        // The copy of a dropped shard is archived.
         if self.was_dropped(dir, log) {
             return Ok(());
         }
-        let detail = format!("host {host} has no {live:?} of {log:?}, which its store names");
-        Err(Violation::new("live-copy-put-away", detail))
+        let detail = format!(
+            "host {host} has no file for {live:?} of {log:?}, which its log store records as live"
+        );
+        Err(Violation::new("live-copy-archived", detail))
     }
 
-    /// When the log of a dropped database goes nothing of its files may be left: no restart would
-    /// find them.
+    /// Checks that all files of a dropped shard are archived before its log is deleted. A restart
+    /// would not find them afterwards.
     pub(super) fn was_put_away(&self, host: usize, dir: DirId, log: LogId) -> Verdict {
         let files = self.disks.get(dir).engines.get(&log);
         match files.is_none_or(|files| files.held.generations.is_empty()) {
             true => Ok(()),
             false => {
-                let detail = format!("host {host} drops {log:?}, of which copies lie there");
+                let detail = format!("host {host} deletes {log:?} before archiving its copies");
                 Err(Violation::new("dropped-copy-left", detail))
             }
         }
     }
 
-    /// The process is gone: what was under way is done or not.
+    /// Simulates a crash of a host's file operations. The one in progress may or may not take
+    /// effect.
     pub(super) fn crash_files(&mut self, host: usize, dir: DirId) {
         let calls = std::mem::take(&mut self.hosts[host].file_calls);
         for (log, mut calls) in calls {
@@ -251,7 +258,7 @@ impl World {
                 let tidies = matches!(call, CopyCall::Tidy { .. });
                 let _nobody_hears = self.perform_on_files(host, dir, log, call);
                 if tidies {
-                    // Files go one after the other.
+                    // Files are archived one by one, so the crash may interrupt the sequence.
                     self.lose_names(dir, log);
                 }
             }
@@ -260,8 +267,8 @@ impl World {
 }
 
 impl World {
-    /// The power has failed, or a process has: of the files that were put away since the directory was
-    /// synced, some lie where they lay, from one on.
+    /// Simulates a crash that undoes a random suffix of the archive renames since the last
+    /// directory sync.
     pub(super) fn lose_names(&mut self, dir: DirId, log: LogId) {
         let files = self.disks.get_mut(dir).files(log);
         let unsynced = files.unsynced();

@@ -1,4 +1,4 @@
-//! One host: a machine with a clock, a directory, and a process that may run on it.
+//! A simulated host, with its clock, data directory and node process.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -13,96 +13,96 @@ use crate::disk::DirId;
 use crate::plan::{HostPlan, Moment};
 use crate::view::Fate;
 
-/// A process that is to die at a bad moment.
+/// A crash that is waiting for its crash point.
 #[derive(Clone, Copy, Debug)]
 pub struct Armed {
-    /// When.
+    /// The crash point.
     pub moment: Moment,
-    /// How many such moments pass before.
+    /// The number of occurrences of the crash point still to skip.
     pub skip: u32,
-    /// It is started again after this.
+    /// The downtime before the restart, in nanoseconds.
     pub down: u64,
 }
 
-/// What was last seen of a log of a node.
+/// The Raft state of a node in one log when it was last checked.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct Seen {
-    /// Its term.
+    /// The term.
     pub term: Term,
-    /// Whether it led.
+    /// Whether the node was leader.
     pub leads: bool,
-    /// Its commit index.
+    /// The commit index.
     pub commit: Index,
 }
 
-/// One host.
+/// A simulated host.
 #[derive(Debug)]
 pub struct Host {
-    /// What was planned for it.
+    /// The host's plan.
     pub plan: HostPlan,
-    /// Its clock.
+    /// The local clock.
     pub clock: Clock,
-    /// What its node asked for last, by its clock, and when that is in the world: mostly it asks for
-    /// the same again. Forgotten when the clock changes.
+    /// The node's last timeout in local time and in world time. Cached because it rarely changes,
+    /// and cleared when the clock does.
     asked: Option<(Time, u64)>,
-    /// Its directory, once it has one.
+    /// The data directory, once it has been created.
     pub dir: Option<DirId>,
-    /// Its process.
+    /// The node, while the process is running.
     pub node: Option<Node>,
-    /// Counts its processes.
+    /// The number of times that the host has been started.
     pub run: u32,
-    /// The process is stopped and does not know it.
+    /// Whether the process is paused.
     pub paused: bool,
-    /// When it last went on after it had been stopped.
+    /// When the process last resumed from a pause.
     pub resumed: u64,
-    /// When its clock last jumped: what waited then has waited long enough, as it sees it.
+    /// When the clock last jumped. Timeouts that were pending then may have expired early.
     pub jumped: u64,
-    /// What came meanwhile.
+    /// The inputs that arrived while the process was paused.
     pub inbox: VecDeque<Input>,
-    /// What was last seen of the log.
+    /// The last checked state of the configuration log.
     pub seen: Seen,
-    /// What was last seen of the logs of its shards.
+    /// The last checked state of each shard's log.
     pub seen_shards: BTreeMap<LogId, Seen>,
-    /// The copies that it has last named to its logs as the live ones.
+    /// The generation that the node last recorded as the live copy of each shard.
     pub recorded: BTreeMap<LogId, Generation>,
-    /// The engines of its process.
+    /// The engine of each open copy.
     pub engines: BTreeMap<LogId, Pump>,
-    /// The directories that it had as a node whose databases it brings, or has brought.
+    /// The directories of the host's former nodes, from which databases are imported.
     pub former: BTreeMap<NodeId, DirId>,
-    /// What its process wants of the files of copies.
+    /// The pending file operations of each copy.
     pub file_calls: BTreeMap<LogId, FileCalls>,
-    /// Engines find no space left.
+    /// Whether engines currently fail for lack of disk space.
     pub full: bool,
-    /// Added to each call of an engine, in nanoseconds.
+    /// The extra latency of each engine call, in nanoseconds.
     pub engines_slow: u64,
-    /// Until when no engine answers.
+    /// The time until which all engine calls hang.
     pub engines_hang_until: u64,
-    /// What this process has shown.
+    /// The configuration that this process last reported.
     pub view: RunView,
-    /// It is to die soon.
+    /// A crash that is waiting for its crash point.
     pub armed: Option<Armed>,
-    /// It will not be started again, because.
+    /// The reason why the host will never be restarted, if there is one.
     pub ended: Option<&'static str>,
-    /// Where the cluster that its own has dissolved into was.
+    /// The addresses of the cluster that the host's former cluster dissolved into.
     pub leads_to: Vec<SocketAddr>,
-    /// Nothing that is written becomes durable.
+    /// Whether the disk has failed, so that no write becomes durable.
     pub disk_failed: bool,
     /// The discovery provider has not answered since the process started.
     pub provider_failing: bool,
-    /// Added to each sync, in nanoseconds.
+    /// The extra latency of each sync, in nanoseconds.
     pub disk_slow: u64,
-    /// Syncs end in order: the last one ends then.
+    /// When the last queued sync completes. Syncs complete in order.
     pub disk_busy: u64,
-    /// The links that the node takes for open.
+    /// The links that the node considers open.
     pub links: Vec<LinkId>,
-    /// Dials that are not answered yet.
+    /// The number of dials in progress.
     pub dials: usize,
-    /// Inputs in a row without time passing: a node that never rests.
+    /// The number of consecutive timer inputs without time advancing, used to detect busy loops.
     pub spins: u32,
 }
 
 impl Host {
-    /// A host that has not been started.
+    /// Creates a host that has not been started.
     #[must_use]
     pub fn new(plan: HostPlan, clock: Clock) -> Self {
         Self {
@@ -139,12 +139,12 @@ impl Host {
         }
     }
 
-    /// The first world time at which its clock shows `local` or more.
+    /// The earliest world time at which the host's clock reads at least `local`.
     pub fn world_time(&mut self, local: Time) -> u64 {
         if let Some((asked, world)) = self.asked
             && asked == local
         {
-            debug_assert_eq!(world, self.clock.world(local), "the clock has changed");
+            debug_assert_eq!(world, self.clock.world(local), "the cached timeout is stale");
             return world;
         }
         let world = self.clock.world(local);
@@ -152,13 +152,13 @@ impl Host {
         world
     }
 
-    /// Lets its clock go otherwise from here on.
+    /// Modifies the clock and invalidates the cached timeout.
     pub fn disturb_clock(&mut self, disturb: impl FnOnce(&mut Clock)) {
         self.asked = None;
         disturb(&mut self.clock);
     }
 
-    /// What becomes of what arrives here now, if somebody listens to it.
+    /// The outcome for a message that arrives now. `listens` says whether the process accepts it.
     #[must_use]
     pub fn fate(&self, listens: bool) -> Fate {
         match (&self.node, self.paused) {
@@ -168,7 +168,7 @@ impl Host {
         }
     }
 
-    /// Whether its process runs, paused or not.
+    /// Whether the process is running, even if paused.
     #[must_use]
     pub fn is_up(&self) -> bool {
         self.node.is_some()

@@ -1,8 +1,7 @@
-//! The world: hosts, disks, network and time, and one queue of what happens next.
+//! The simulated world: hosts, disks, network and time, driven by a single event queue.
 //!
-//! `mod` the loop · `event` what can happen · `host` a machine · `process` starts and ends ·
-//! `deliver` one input and all it causes · `outputs` what a node wants done · `streams` dialling ·
-//! `engines` and `files` of copies · `clients` and what they are told · `workload` what they ask for · `sessions` and `attempts`, sent until it is known · `failover` clients with the machine of `core::client` · `act` faults · `orders` operators · `restores` files of content · `fair` which old disks may come back · `recovery` when a quorum is lost · `peace` the end.
+//! This module holds the state and the main loop. The submodules add the event handlers to
+//! [`World`].
 
 mod act;
 mod ambush;
@@ -57,14 +56,14 @@ use crate::random::{Dice, Stream};
 use crate::trace::{Trace, tell};
 use crate::view::{Kind, Lane, Told};
 
-/// Never.
+/// The time of a timer that never fires.
 pub(crate) const NEVER: u64 = u64::MAX;
-/// A full sweep of the checks follows every so many events.
+/// The number of events between full sweeps of the invariants.
 const SWEEP_EVERY: u64 = 1_000;
-/// More events than any run needs: a run that gets there does not rest.
+/// The event limit of a run. Only a livelock reaches it.
 const EVENTS_MAX: u64 = 20_000_000;
 
-/// Whose timer is the first, and when that is due.
+/// The host whose timer fires first, and the time.
 pub(crate) fn first_due(due: &[u64]) -> (usize, u64) {
     let mut first = (0, NEVER);
     for (host, due) in due.iter().enumerate() {
@@ -75,14 +74,14 @@ pub(crate) fn first_due(due: &[u64]) -> (usize, u64) {
     first
 }
 
-/// A world of one seed.
+/// The complete state of one simulation run.
 #[derive(Debug)]
 pub struct World {
-    /// What was drawn for it.
+    /// The parameters of the run.
     pub plan: Plan,
-    /// What will happen to it.
+    /// The scheduled faults and operator requests.
     pub schedule: Vec<Due>,
-    /// The time in nanoseconds.
+    /// The simulated time in nanoseconds.
     pub now: u64,
     /// The hosts.
     pub hosts: Vec<Host>,
@@ -92,22 +91,22 @@ pub struct World {
     pub disks: Disks,
     /// The network.
     pub network: Network,
-    /// The invariants.
+    /// The invariant checks.
     pub checks: Checks,
-    /// How often things happened.
+    /// The event counters.
     pub counts: Counts,
-    /// What is told of it.
+    /// The trace output.
     pub trace: Trace,
-    /// What operators asked for.
+    /// All operator commands issued so far, indexed by command id.
     pub issued: Vec<Issued>,
-    /// Who uses databases.
+    /// The direct clients.
     pub clients: Clients,
-    /// What operators have kept of the content of shards, the oldest first.
+    /// The shard backups that operators have made, oldest first.
     pub backups: Vec<Vec<u8>>,
     poison: Option<poison::Poison>,
-    /// Whether every shard takes writes in the end.
+    /// The probe writes of the fault-free phase.
     pub probes: Probes,
-    /// Set once every fault has ended.
+    /// Set once the fault-free phase has begun.
     pub peace: Option<Peace>,
     queue: Queue<What>,
     print: Fingerprint,
@@ -118,21 +117,19 @@ pub struct World {
     engine_dice: Dice,
     client_dice: Dice,
     session_dice: Dice,
-    /// Clients that go on with another server when one is gone.
     failover: Option<Failover>,
     late: Vec<outputs::Late>,
-    /// A process whose last moment has come.
+    /// A host that has reached its crash point and crashes after the current input's outputs.
     dying: Option<usize>,
-    /// Those who wait for a rare state.
     ambushes: Ambushes,
-    /// The host whose node was last given an input.
+    /// The host whose node received the last input.
     acting: usize,
-    /// What a node said when it ended.
+    /// The stop reason of each node that has asked to stop and has not been shut down yet.
     stopped: [Option<StopReason>; HOSTS_MAX],
 }
 
 impl World {
-    /// The world of a plan, before its first event.
+    /// Creates the initial state of a run.
     #[must_use]
     pub fn new(plan: Plan, print: Fingerprint, trace: Trace) -> Self {
         let seed = plan.seed;
@@ -182,8 +179,8 @@ impl World {
             disk_dice: Dice::new(seed, Stream::Disks),
             clock_dice,
             node_dice: Dice::new(seed, Stream::Nodes),
-            // The schedule has drawn from the stream of faults; what is drawn when a fault
-            // happens (which operations survive, whether restoring is fair) comes from here.
+            // The schedule has already used the fault stream, so draws made while executing a fault
+            // use a different seed.
             fault_dice: Dice::new(seed ^ 0x5eed, Stream::Faults),
             engine_dice: Dice::new(seed, Stream::Engines),
             client_dice: Dice::new(seed, Stream::Clients),
@@ -198,7 +195,7 @@ impl World {
         }
     }
 
-    /// Lets everything happen, to the end or to the first violation.
+    /// Runs the simulation until it converges, times out, or violates an invariant.
     pub fn run(&mut self) -> Report {
         self.begin_failover();
         let violation = loop {
@@ -226,7 +223,7 @@ impl World {
         }
     }
 
-    /// One event; false once there is nothing more to wait for.
+    /// Processes one event. Returns false when the run is over.
     fn step(&mut self) -> Result<bool, Violation> {
         let (host, timer) = first_due(&self.due[..self.hosts.len()]);
         let event = self.queue.next_at().unwrap_or(NEVER);
@@ -235,8 +232,11 @@ impl World {
             return Ok(false);
         }
         if self.print.events() >= EVENTS_MAX {
-            let detail = format!("{EVENTS_MAX} events by {} ms", self.now / 1_000_000);
-            return Err(Violation::new("world-does-not-rest", detail));
+            let detail = format!(
+                "the run reached the limit of {EVENTS_MAX} events at {} ms",
+                self.now / 1_000_000
+            );
+            return Err(Violation::new("event-limit-exceeded", detail));
         }
         self.now = self.now.max(at);
         self.checks.now = self.now;
@@ -292,7 +292,7 @@ impl World {
             What::Act(place) => self.act(place),
             What::Heal(id) => {
                 self.network.cuts.heal(id);
-                tell!(self, Told::Healed(id), "cut {id} is healed");
+                tell!(self, Told::Healed(id), "partition {id} is healed");
                 Ok(())
             }
             What::Hasten(host) => {
@@ -329,7 +329,7 @@ impl World {
         self.judge()
     }
 
-    /// A number that stands for everything drawn so far, in all streams.
+    /// The combined hash of all random draws so far.
     fn draws(&self) -> u64 {
         self.network
             .dice
@@ -350,7 +350,7 @@ impl World {
         self.print.hash()
     }
 
-    /// What was recorded of the run, and where it differed from another.
+    /// Ends the run and returns its fingerprint and trace.
     #[must_use]
     pub fn into_parts(mut self) -> (Fingerprint, Trace) {
         self.note_under_way();

@@ -1,4 +1,4 @@
-//! Operators: what they ask for, at which node, and what they are told.
+//! Sends operator requests to nodes and checks their replies.
 
 use std::time::Duration;
 
@@ -15,27 +15,28 @@ use crate::plan::{DatabaseOrder, Order};
 use crate::trace::tell;
 use crate::view::{Ask, Became, Lane, Told};
 
-/// So much later than it was told to give up a node may answer.
+/// The tolerance for replies that arrive after their timeout.
 const GRACE: u64 = 5_000 * MS;
 
-/// How long the measures of the servers are waited for.
+/// The timeout of statistics and barrier requests.
 const MEASURED_WITHIN_MS: u64 = 500;
 
-/// No client waits for a session for longer.
+/// The longest timeout that any client uses to open a session.
 const LONGEST: u64 = 10_000 * MS;
 
-/// A command that was given.
+/// An operator command that was sent to a node.
 #[derive(Clone, Debug)]
 pub struct Issued {
-    /// To whom.
+    /// The process that received the command.
     pub by: RunRef,
-    /// When.
+    /// When the command was sent.
     pub at: u64,
-    /// What.
+    /// The command.
     pub command: Command,
-    /// The version of the document that the asked node knew: who is named is meant as of then.
+    /// The configuration version that the node knew at that time. Server names in the command refer
+    /// to this version.
     pub since: ConfigVersion,
-    /// The answer, once there is one.
+    /// The reply, once it has arrived.
     pub reply: Option<Reply>,
 }
 
@@ -58,7 +59,8 @@ impl World {
         if !self.hosts[host].is_up() {
             return Ok(());
         }
-        // Whoever gives orders looks at what became of them.
+        // Follow each request with a statistics request and a barrier, as an operator checking the
+        // result would.
         let timeout = Duration::from_millis(MEASURED_WITHIN_MS);
         self.give(host, Command::Measure { timeout })?;
         if !self.hosts[host].is_up() {
@@ -72,7 +74,7 @@ impl World {
         let id = CommandId(self.issued.len() as u64);
         let (ask, who) = (Ask::Order(id.0), Lane::Operators);
         let told = Told::Asks { ask, who, host: Some(host), log: None, what: &command };
-        tell!(self, told, "host {host} is asked {}: {command:?}", id.0);
+        tell!(self, told, "host {host} receives command {}: {command:?}", id.0);
         self.counts.add(Count::Commands);
         let by = self.run_of(host);
         let known = self.hosts[host].node.as_ref().and_then(|node| node.configuration());
@@ -84,7 +86,7 @@ impl World {
     fn command(&self, asked: usize, order: Order) -> Option<Command> {
         let server = |host: usize| {
             let node = self.disks.get(self.hosts[host].dir?).node;
-            // An operator names a server as it is named, or by its id.
+            // Alternate between referring to servers by name and by id.
             let by_id = (self.issued.len() / 2).is_multiple_of(2);
             let name = self.hosts[host].plan.name.clone().filter(|_| !by_id);
             Some(name.unwrap_or_else(|| node.to_string()))
@@ -117,7 +119,8 @@ impl World {
         })
     }
 
-    /// What an operator's node makes of an order, by the document that it knows.
+    /// Builds the configuration command for a database request, using the receiving node's
+    /// configuration.
     fn database_command(
         &self,
         asked: usize,
@@ -159,7 +162,7 @@ impl World {
                 let log = held?.shards.get(shard)?.log;
                 ConfigCommand::SetOffline { log, node: server(host)?, offline }
             }
-            // No changes: see `file_order` and `command`.
+            // These are not configuration changes. See `file_order` and `World::command`.
             DatabaseOrder::BackUp(_) | DatabaseOrder::Restore(..) | DatabaseOrder::Sync(..) => {
                 return None;
             }
@@ -168,17 +171,17 @@ impl World {
 
     pub(super) fn replied(&mut self, host: usize, id: CommandId, reply: &Reply) -> Verdict {
         let told = Told::Answered(Ask::Order(id.0), Became::from(reply));
-        tell!(self, told, "host {host} answers {}: {reply:?}", id.0);
+        tell!(self, told, "host {host} replies to command {}: {reply:?}", id.0);
         let by = self.run_of(host);
         let place = usize::try_from(id.0).unwrap_or(usize::MAX);
         let wrong = |what: &str| {
-            let detail = format!("host {host} answers {id:?} with {reply:?}: {what}");
-            Err(Violation::new("answered-wrongly", detail))
+            let detail = format!("host {host} replies to {id:?} with {reply:?}, but {what}");
+            Err(Violation::new("unexpected-reply", detail))
         };
         match self.issued.get_mut(place) {
-            None => return wrong("nobody asked"),
-            Some(issued) if issued.by != by => return wrong("it was asked of another"),
-            Some(Issued { reply: Some(_), .. }) => return wrong("it was answered before"),
+            None => return wrong("no such command was issued"),
+            Some(issued) if issued.by != by => return wrong("it was sent to another process"),
+            Some(Issued { reply: Some(_), .. }) => return wrong("it was already answered"),
             Some(issued) => issued.reply = Some(reply.clone()),
         }
         let Issued { command, since, at, .. } = self.issued[place].clone();
@@ -186,22 +189,28 @@ impl World {
             let whole = servers.iter().all(|(_, measures)| measures.is_ok());
             self.counts.add(if whole { Count::Measured } else { Count::MeasuredInPart });
             let servers_max = Configuration::SERVERS_MAX + 1;
-            // Whoever was stopped meanwhile looks at the time when it goes on.
+            // A paused node cannot notice the timeout until it resumes.
             let since = at.max(self.hosts[host].resumed);
             if servers.len() > servers_max || self.now > since + MEASURED_WITHIN_MS * MS + GRACE {
-                return Err(Violation::new("measured-late", format!("by host {host}: {reply:?}")));
+                return Err(Violation::new(
+                    "statistics-late",
+                    format!(
+                        "host {host} returned statistics too late or for too many servers: {reply:?}"
+                    ),
+                ));
             }
         }
         self.acknowledge(command, since, reply);
         Ok(())
     }
 
-    /// Every command given to a process that still runs was answered.
+    /// Checks that every command and request sent to a process that is still running has been
+    /// answered.
     pub(super) fn all_answered(&self) -> Verdict {
         for (id, issued) in self.issued.iter().enumerate() {
             if issued.reply.is_none() && self.is_now(issued.by) {
                 let detail = format!(
-                    "host {} was asked {id} at {} ms, {:?}, and has not answered",
+                    "host {} has not answered command {id}, sent at {} ms: {:?}",
                     issued.by.host,
                     issued.at / 1_000_000,
                     issued.command
@@ -210,9 +219,11 @@ impl World {
             }
         }
         for (id, request) in &self.clients.requests {
-            // A probe may be under way.
+            // Of the requests without a client, only restores are checked. A probe may still be in
+            // flight.
             let restores = matches!(request.asked.operation, Operation::Restore(_));
-            // What is sent until it is done may be under way at any time, but not for ever.
+            // Session requests are retried continually, so they count only once their timeout has
+            // passed.
             let until = match (&request.asked.operation, request.attempt) {
                 (Operation::Open, _) => request.at + LONGEST,
                 (_, Some(attempt)) => attempt.until,
@@ -221,7 +232,7 @@ impl World {
             let due = until == 0 || self.now > until + GRACE;
             if (request.client.is_some() || restores) && due && self.is_now(request.by) {
                 let detail = format!(
-                    "host {} was asked transaction {id} at {} ms, {:?}, and has not answered",
+                    "host {} has not answered request {id}, sent at {} ms: {:?}",
                     request.by.host,
                     request.at / 1_000_000,
                     request.asked

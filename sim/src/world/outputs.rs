@@ -1,4 +1,4 @@
-//! What a node wants done, carried out in order and checked on its way out.
+//! Executes a node's outputs in order and checks each of them.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ use crate::plan::{Moment, Step};
 use crate::trace::tell;
 use crate::view::{Kind, Lane, Mark, Told};
 
-/// A check that can be made only once all outputs of an input are there.
+/// A check that is deferred until all outputs of the current input have been executed.
 #[derive(Clone, Debug)]
 pub(super) enum Late {
     Shows(Arc<Configuration>),
@@ -37,29 +37,29 @@ pub(super) enum Late {
     Snapshots(LogId, Index, Term),
     Reverted,
     Begins(LogId, Membership, Term),
-    /// A node begins a shard's log behind a copy.
+    /// A node starts a shard's log from a snapshot, which may be an import.
     Imports(LogId, Box<Snapshot>),
     Member(LogId, Box<(Membership, Membership)>),
     Executes(LogId),
     Drops(LogId),
     Promises(LogId, Acknowledged, quorate_core::shard::Reply),
     Answered(Box<Asked>, quorate_core::shard::Reply),
-    /// A request in a session has a final answer.
+    /// A session request received a final reply.
     Once((ClusterId, LogId), Sent, quorate_core::shard::Reply),
-    /// A request in a session that was sent once is said not to have run.
+    /// A session request that was sent only once is reported as not executed.
     NothingRan((ClusterId, LogId), Sent),
-    /// A session is called expired, though none ends by itself.
+    /// A session is reported as expired in a run where sessions never time out.
     Expired((ClusterId, LogId), SessionId),
     Grants(Grant, Index),
-    /// A node answers from here, though it has answered from there before.
+    /// A node served a read from the first index although its read watermark was the second.
     TakenBack((ClusterId, LogId), Index, Index),
 }
 
-/// The first byte of the encoded packets of which nothing is checked: stale, alive, reports of copies, marks
-/// and what copies are there, questions for measures.
+/// The tags (first bytes) of packets that no check inspects, so that decoding them can be skipped:
+/// `Stale`, `Alive`, `Copies`, `Verify`, `Verified` and `Measure`.
 const PASSED_OVER: [u8; 6] = [2, 5, 11, 13, 14, 15];
 
-/// How long it takes to count what went over links.
+/// The time that the transport takes to report its traffic counters.
 const COUNTED_WITHIN: u64 = MS / 10;
 
 impl World {
@@ -72,7 +72,7 @@ impl World {
                 self.hosts[host].dials += 1;
                 let dials = self.hosts[host].dials;
                 if let Some(node) = &self.hosts[host].node {
-                    bounded(node.id(), "dials under way", dials, DIALS_MAX)?;
+                    bounded(node.id(), "dials in progress", dials, DIALS_MAX)?;
                 }
                 let by = self.run_of(host);
                 let ends = (Lane::Host(host), host_at(addr).map(Lane::Host));
@@ -113,8 +113,8 @@ impl World {
                 self.call_files(host, log, call)
             }
             Output::Engine { .. } | Output::CloseEngine { .. } | Output::Copy { .. } => {
-                let detail = format!("host {host} was given no engines, and calls one");
-                Err(Violation::new("engine-unasked", detail))
+                let detail = format!("host {host} calls an engine, but this run has no databases");
+                Err(Violation::new("unexpected-engine-call", detail))
             }
             Output::ReadLog { log, read } => {
                 if let Some(dir) = self.hosts[host].dir {
@@ -131,7 +131,7 @@ impl World {
                 Ok(())
             }
             Output::Stop(reason) => {
-                tell!(self, Told::Stops(host), "host {host} ends: {reason}");
+                tell!(self, Told::Stops(host), "host {host} stops: {reason}");
                 self.stopped[host] = Some(reason);
                 Ok(())
             }
@@ -200,7 +200,7 @@ impl World {
         let records = ops.iter().any(is_record);
         let directory = self.disks.get_mut(dir);
         directory.enqueue(Batch { id, ops });
-        bounded(directory.node, "outstanding writes", directory.pending.len(), PENDING_MAX)?;
+        bounded(directory.node, "pending write batches", directory.pending.len(), PENDING_MAX)?;
         self.arm(host, Moment::Write);
         if records {
             self.comes_to(host, Step::Recording);
@@ -211,14 +211,14 @@ impl World {
         Ok(())
     }
 
-    /// The last content that is durable in a copy, if it is there.
+    /// The last index that is durable in a copy, if the copy exists.
     fn durable_in(&mut self, dir: DirId, log: LogId, copy: Option<Generation>) -> Option<Index> {
         let copy = self.disks.get_mut(dir).files(log).copy(copy?)?;
         Some(copy.synced_at().index)
     }
 
-    /// The log of a shard begins later from here on. What goes is durable in the copy that is in use, or
-    /// that comes into use next.
+    /// Checks that a shard's log is compacted only up to entries that are durable in the live copy,
+    /// or in the copy that is about to become live.
     fn lets_go(
         &mut self,
         host: usize,
@@ -242,10 +242,10 @@ impl World {
             return Ok(());
         }
         let detail = format!(
-            "host {host} lets go of {log:?} up to {index}; durable in its copy is {synced}, content \
-             came last with {least}"
+            "host {host} compacts {log:?} up to index {index}, which includes content at {least}, \
+             but its copy is only synced up to {synced}"
         );
-        Err(Violation::new("let-go-before-synced", detail))
+        Err(Violation::new("unsynced-entries-compacted", detail))
     }
 
     fn count_op(&mut self, op: &StorageOp, change: crate::disk::Change) {
@@ -275,7 +275,7 @@ impl World {
         self.queue.push(at, What::Synced { dir, by });
     }
 
-    /// The oldest outstanding batch of a directory is durable.
+    /// Makes a directory's oldest pending batch durable and notifies the node.
     pub(super) fn synced(&mut self, dir: DirId, by: super::RunRef) -> Verdict {
         if !self.is_now(by) || self.hosts[by.host].disk_failed {
             return Ok(());
@@ -299,12 +299,12 @@ impl World {
         if self.dying == Some(by.host) {
             return self.die_if_armed(by.host);
         }
-        tell!(self, Told::at(by.host, Kind::Disk), "host {} has {} durable", by.host, id.0);
+        tell!(self, Told::at(by.host, Kind::Disk), "host {} batch {} is durable", by.host, id.0);
         self.deliver(by.host, Input::Persisted { id }, false)
     }
 
-    /// A transport tells what it has counted: something of every node that there ever was, as one may that
-    /// has met them.
+    /// Delivers traffic counters to a node. They cover the node of every host, as a transport that
+    /// had connected to all of them would report.
     pub(super) fn traffic(&mut self, by: super::RunRef) -> Verdict {
         if !self.is_now(by) {
             return Ok(());
@@ -316,7 +316,7 @@ impl World {
         self.deliver(by.host, Input::Traffic { traffic }, false)
     }
 
-    /// A disk answers what it was asked, as it is now.
+    /// Reads log entries from the current durable state and delivers them.
     pub(super) fn log_read(
         &mut self,
         dir: DirId,
@@ -336,13 +336,15 @@ impl World {
     fn multicast(&mut self, host: usize, bytes: &Bytes) -> Verdict {
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
         if !self.hosts[host].plan.multicast {
-            let detail = format!("host {host} multicasts, though it was told not to");
-            return Err(Violation::new("multicast-unwanted", detail));
+            let detail = format!("host {host} sends a multicast although multicast is disabled");
+            return Err(Violation::new("multicast-while-disabled", detail));
         }
         match wire::decode_announce(bytes) {
             Ok(announce) => self.checks.announces(self.disks.get(dir), &announce)?,
             Err(error) => {
-                let detail = format!("host {host} multicasts what does not decode: {error}");
+                let detail = format!(
+                    "host {host} multicasts an announcement that cannot be decoded: {error}"
+                );
                 return Err(Violation::new("sent-undecodable", detail));
             }
         }
@@ -371,14 +373,19 @@ impl World {
             return Err(Violation::new("sent-on-closed-link", detail));
         }
         if bytes.len() > PACKET_BYTES_MAX {
-            let detail = format!("host {host} sends {} bytes, which end a link", bytes.len());
+            let detail = format!(
+                "host {host} sends a packet of {} bytes, which exceeds the limit and would close \
+                 the link",
+                bytes.len()
+            );
             return Err(Violation::new("sent-too-long", detail));
         }
         self.network.send(&mut self.queue, self.now, id, Parcel { pre_vote, mark, bytes });
         Ok(())
     }
 
-    /// Checks a packet that leaves; says whether it asks for a pre-vote, and what it is recorded as.
+    /// Checks an outgoing packet. Returns whether it is a pre-vote request, and its id in the
+    /// recording.
     fn look_at(
         &mut self,
         host: usize,
@@ -389,7 +396,7 @@ impl World {
         let packet = match wire::decode_packet(bytes) {
             Ok(packet) => packet,
             Err(error) => {
-                let detail = format!("host {host} sends what does not decode: {error}");
+                let detail = format!("host {host} sends a packet that cannot be decoded: {error}");
                 return Err(Violation::new("sent-undecodable", detail));
             }
         };
@@ -397,8 +404,11 @@ impl World {
         let to = held.nodes[1 - side];
         let other = held.ends[1 - side];
         if self.is_now(other) && packet.protocol() > self.protocol(other.host) {
-            let detail =
-                format!("host {host} sends what host {} cannot read: {packet:?}", other.host);
+            let detail = format!(
+                "host {host} sends a packet that the older release on host {} cannot decode: \
+                     {packet:?}",
+                other.host
+            );
             return Err(Violation::new("sent-to-older-release", detail));
         }
         let mut mark = None;
@@ -430,7 +440,7 @@ impl World {
                 tell!(
                     self,
                     Told::at(host, Kind::Shows),
-                    "host {host} shows version {} of {:?}: {}",
+                    "host {host} reports configuration version {} of {:?}: {}",
                     document.version,
                     document.cluster,
                     servers(&document)
@@ -445,7 +455,7 @@ impl World {
                 if let Event::Copies(copies) = &other {
                     self.push_copies(host, copies);
                 }
-                tell!(self, Told::at(host, Kind::Says), "host {host} says {other:?}");
+                tell!(self, Told::at(host, Kind::Says), "host {host} emits {other:?}");
                 match other {
                     Event::State(State::Founding) => self.counts.add(Count::Foundings),
                     Event::Paused { .. } => self.counts.add(Count::PausesNoticed),
@@ -458,18 +468,18 @@ impl World {
         }
     }
 
-    /// Remembers that a command was acknowledged, to be checked with the outputs complete.
+    /// Queues the check of an acknowledged operator command.
     pub(super) fn acknowledge(&mut self, command: Command, since: ConfigVersion, reply: &Reply) {
         if let Reply::Done { version } = reply {
             self.counts.add(Count::Acknowledged);
-            // Whoever stops without having been a member names no version.
+            // A node that stops without ever having been a member has no version to report.
             if command != Command::Stop {
                 self.late.push(Late::Acknowledges(Box::new(command), *version, since));
             }
         }
     }
 
-    /// What could be checked only once all outputs of an input were there.
+    /// Runs the checks that were deferred until all outputs of an input were executed.
     pub(super) fn check_late(&mut self, host: usize) -> Verdict {
         if self.late.is_empty() {
             return Ok(());
@@ -530,8 +540,8 @@ impl World {
 }
 
 impl World {
-    /// The membership that a node goes by is the last one in its log, as far as all of that log
-    /// has been handed out.
+    /// Checks that a node uses the last membership in its log. Skipped while it has entries that
+    /// are not yet submitted to the disk.
     fn follows_its_log(&self, host: usize, dir: DirId) -> Verdict {
         let Some(node) = &self.hosts[host].node else { return Ok(()) };
         let Some(raft) = node.configuration_log() else { return Ok(()) };
@@ -542,7 +552,7 @@ impl World {
             return Ok(());
         }
         let detail = format!(
-            "{:?} goes by {:?}; the last membership in its log is {held:?}",
+            "{:?} uses membership {:?}, but the last one in its log is {held:?}",
             node.id(),
             raft.membership()
         );
@@ -551,8 +561,8 @@ impl World {
 }
 
 impl World {
-    /// What the logs of shards begin with, and how their memberships change, is judged by the
-    /// document, once all that was committed is known.
+    /// Queues checks of the membership entries in an append. They are deferred because they need
+    /// the configuration that the same input may commit.
     fn note_memberships(&mut self, host: usize, dir: DirId, cluster: ClusterId, op: &StorageOp) {
         let StorageOp::Append { log, entries } = op else { return };
         if *log == LogId::CONFIGURATION {
@@ -566,7 +576,8 @@ impl World {
         for entry in entries {
             let Payload::Membership(membership) = &entry.payload else { continue };
             if entry.index <= base {
-                // A survivor that was recovered went on alone, whatever the membership was.
+                // An unsafe recovery makes the survivor the only voter, regardless of the previous
+                // membership.
                 before = Some(Arc::new(membership.clone()));
                 continue;
             }
@@ -579,8 +590,9 @@ impl World {
         }
     }
 
-    /// Grants that a coordinator makes without having been asked are those of its own shards. Whoever
-    /// writes the entry besides has asked for nothing, also if it has come to lead the shard by then.
+    /// Queues checks of the `ONLINE` grants that a coordinator proposes for shards that it owns
+    /// itself. Followers that append the same entry are ignored, even if they own the shard by
+    /// then.
     fn note_grants(&mut self, host: usize, cluster: ClusterId, entries: &[Entry]) {
         let node = self.hosts[host].node.as_ref();
         let log = node.and_then(|node| node.configuration_log());
@@ -595,16 +607,17 @@ impl World {
         }
     }
 
-    /// Whether it comes from whoever leads the shard's log.
+    /// Queues the check of an `ONLINE` grant if the host leads the shard, and returns whether it
+    /// does.
     fn note_grant(&mut self, host: usize, grant: Grant) -> bool {
         let held = &self.hosts[host];
         let shard = held.node.as_ref().and_then(|node| node.shard(grant.log));
-        // It may have been deposed since it asked, by what came at the same time.
+        // The same input may have deposed the leader after it made the request.
         let seen = held.seen_shards.get(&grant.log);
         let leads = shard.is_some_and(|shard| shard.log().is_leader())
             || seen.is_some_and(|seen| seen.leads);
         let judged = self.checks.was_judged(&grant);
-        // Asked again, it is what was judged before.
+        // A retried request has already been checked.
         if leads && !judged {
             let commit = seen.map_or(Index::ZERO, |seen| seen.commit);
             self.late.push(Late::Grants(grant, commit));
@@ -612,7 +625,8 @@ impl World {
         leads
     }
 
-    /// Transactions on their way to owners, and what owners answer.
+    /// Tracks SQL requests forwarded to owners and their replies, and checks sync requests and
+    /// `ONLINE` grants.
     fn passes(
         &mut self,
         host: usize,
@@ -638,8 +652,9 @@ impl World {
                 if let Some(grant) = cluster.and_then(|cluster| grant(cluster, command))
                     && !self.note_grant(host, grant)
                 {
-                    let detail = format!("host {host} no longer leads, and asks for {command:?}");
-                    return Err(Violation::new("granted-by-no-owner", detail));
+                    let detail =
+                        format!("host {host} is not the shard's leader but requests {command:?}");
+                    return Err(Violation::new("online-requested-by-non-owner", detail));
                 }
             }
             _ => {}
@@ -647,7 +662,8 @@ impl World {
         Ok(())
     }
 
-    /// A copy that is in order gives way to none that holds less than is durable in it.
+    /// Checks that a node with a healthy copy only requests a replacement that is at least as
+    /// recent as its own durable state.
     fn asks_for_no_less(&mut self, host: usize, log: LogId, at_least: Index) -> Verdict {
         let Some(node) = &self.hosts[host].node else { return Ok(()) };
         let id = node.id();
@@ -658,13 +674,13 @@ impl World {
             return Ok(());
         }
         let detail = format!(
-            "{id:?} asks for a copy of {log:?} that holds entry {at_least}; durable in its own is \
-             {durable}"
+            "{id:?} would accept a copy of {log:?} at index {at_least}, but its own copy is \
+             durable up to {durable}"
         );
-        Err(Violation::new("copy-set-back", detail))
+        Err(Violation::new("copy-regressed", detail))
     }
 
-    /// Whoever runs transactions has committed an entry of its own term.
+    /// Checks that a leader executes transactions only after committing an entry of its own term.
     fn executes_in_own_term(&self, host: usize, log: LogId) -> Verdict {
         let Some(node) = &self.hosts[host].node else { return Ok(()) };
         let Some(raft) = node.shard(log).map(|shard| shard.log()) else { return Ok(()) };
@@ -673,7 +689,8 @@ impl World {
             return Ok(());
         }
         let detail = format!(
-            "{:?} runs transactions of {log:?} in term {}, committed is {} of {term:?}",
+            "{:?} executes transactions of {log:?} in term {}, but its last committed entry {} \
+             has term {term:?}",
             node.id(),
             raft.term(),
             raft.commit()
@@ -682,12 +699,12 @@ impl World {
     }
 }
 
-/// Whether an operation names the live copy of a shard.
+/// Whether an operation records which generation is a shard's live copy.
 fn is_record(op: &StorageOp) -> bool {
     matches!(op, StorageOp::Copy { .. })
 }
 
-/// The shard's log that an operation is about.
+/// The shard log that an operation targets, if any.
 fn shard_of(op: &StorageOp) -> Option<LogId> {
     op.log().filter(|log| *log != LogId::CONFIGURATION)
 }
@@ -704,13 +721,13 @@ fn grant(cluster: ClusterId, command: &ConfigCommand) -> Option<Grant> {
 fn pre_vote_changes_nothing(directory: &crate::disk::Directory, op: &StorageOp) -> Verdict {
     let StorageOp::HardState { log: LogId::CONFIGURATION, state } = op else { return Ok(()) };
     let before = directory.written_log.hard;
-    // Its own time-out may be due at the same moment: then it votes for itself.
+    // The node's election timeout may expire in the same step, in which case it votes for itself.
     let campaigns = state.term > before.term && state.vote == Some(directory.node);
     if (before.term, before.vote) == (state.term, state.vote) || campaigns {
         return Ok(());
     }
     let detail = format!(
-        "{:?} writes {state:?} over {before:?} because it was asked for a pre-vote",
+        "{:?} writes {state:?} over {before:?} in response to a pre-vote request",
         directory.node
     );
     Err(Violation::new("pre-vote-changed-vote", detail))
@@ -732,7 +749,7 @@ fn brief(ops: &[StorageOp]) -> String {
 fn brief_op(op: &StorageOp) -> String {
     match op {
         StorageOp::Identity(identity) => format!(
-            "identity cluster {:?} name {:?} start {:?}",
+            "identity cluster {:?} name {:?} incarnation {:?}",
             identity.cluster,
             identity.name,
             identity.starts.last()
@@ -756,7 +773,8 @@ fn brief_op(op: &StorageOp) -> String {
     }
 }
 
-/// An entry of the configuration log in words; those of shards only by their length.
+/// Describes an entry's payload: the decoded command for the configuration log, or the length for a
+/// shard.
 fn content(log: LogId, bytes: &Bytes) -> String {
     match quorate_core::node::decode_command(bytes) {
         Some(command) if log == LogId::CONFIGURATION => format!("{command:?}"),

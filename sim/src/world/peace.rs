@@ -1,4 +1,4 @@
-//! The end of all faults, and what must have become of the world by then.
+//! The fault-free phase at the end of a run, in which the cluster must converge by a deadline.
 
 use std::collections::BTreeMap;
 
@@ -13,32 +13,33 @@ use crate::outcome::{Verdict, Violation};
 use crate::trace::tell;
 use crate::view::Told;
 
-/// How often the world is looked at.
+/// The interval between convergence checks.
 const WATCH_EVERY: u64 = 250 * MS;
-/// For so long it must stay as it is to count as settled.
+/// How long a healthy state must stay unchanged to count as converged.
 const SETTLED: u64 = 3_000 * MS;
 
-/// Since the last fault.
+/// The state of the fault-free phase.
 #[derive(Debug)]
 pub struct Peace {
-    /// When it began.
+    /// When the phase began.
     pub since: u64,
-    /// By when the world must have settled.
+    /// The time by which the run must converge.
     pub deadline: u64,
-    /// Nothing more is waited for.
+    /// Whether the run has converged and can end.
     pub over: bool,
-    /// When it had settled.
+    /// The time from the start of the phase to convergence, in milliseconds.
     pub converged_ms: Option<u64>,
-    /// Since when nothing has been wrong, and what that looked like.
+    /// Since when no problem has been observed, and the state hash during that time.
     settled: Option<(u64, u64)>,
-    /// Named reasons.
+    /// The known reasons for a degraded final state.
     pub tally: Tally,
 }
 
 impl World {
-    /// Every fault ends: partitions heal, who was stopped goes on, who is down starts.
+    /// Begins the fault-free phase: heals partitions, resumes paused processes and restarts crashed
+    /// ones.
     pub(super) fn make_peace(&mut self) -> Verdict {
-        tell!(self, Told::Peace, "PEACE: every fault ends");
+        tell!(self, Told::Peace, "all faults end");
         self.network.peace = true;
         self.network.cuts.heal_all();
         self.network.slow = Default::default();
@@ -79,9 +80,9 @@ impl World {
         Ok(())
     }
 
-    /// How long the nodes are given: every time-out of theirs several times over, one after the
-    /// other, for each thing that may still have to be done (streams that have not noticed, stale
-    /// starts, an election, removals one at a time, joins, a merger).
+    /// The time allowed for convergence, in nanoseconds. It sums generous multiples of the timeouts
+    /// of everything that may have to happen in sequence: detecting broken streams and stale
+    /// directories, an election, removals, joins and a merge.
     fn patience(&self) -> u64 {
         let timings = &self.plan.timings;
         let ms = |d: std::time::Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
@@ -99,8 +100,8 @@ impl World {
         all * MS + self.catching_up()
     }
 
-    /// How long the logs need for the entries that are in them and not yet with everybody, decided or not,
-    /// where few go at once and each takes its time.
+    /// The time that the most lagging log needs to catch up, committed or not, given the run's
+    /// batch limits and latencies.
     fn catching_up(&self) -> u64 {
         let (limits, network) = (&self.plan.limits, &self.network.plan);
         let mut ends: BTreeMap<(ClusterId, LogId), (u64, u64)> = BTreeMap::new();
@@ -125,7 +126,7 @@ impl World {
         2 * rounds * us * (MS / 1_000)
     }
 
-    /// Has the world settled?
+    /// Checks whether the run has converged, and schedules the next check.
     pub(super) fn watch(&mut self) -> Verdict {
         let mut assessment = assess(self);
         let (hash, now) = (assessment.hash, self.now);
@@ -158,7 +159,8 @@ impl World {
         Ok(())
     }
 
-    /// The run has ended: it has settled, or there is a fault.
+    /// Checks at the end of the run that it converged, and otherwise describes the remaining
+    /// problems.
     pub(super) fn judge(&mut self) -> Verdict {
         let over = self.peace.as_ref().is_some_and(|peace| peace.over);
         if over {
@@ -178,8 +180,8 @@ impl World {
                 let clients = clients.collect::<Vec<_>>().join("; ");
                 let (open, after) = (open.join("; "), after_writes.join("; "));
                 format!(
-                    "the world keeps changing; writes not taken: {open}; {after}; not ended in \
-                     sessions: {unfinished}; {clients}"
+                    "the cluster did not stabilize; failed probe writes: {open}; {after}; \
+                     unfinished session operations: {unfinished}; {clients}"
                 )
             }
             problems => problems.join("; "),

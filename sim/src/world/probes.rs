@@ -1,4 +1,5 @@
-//! After the last fault: every shard that can decide takes a write through every node.
+//! Probe writes. In the fault-free phase, every shard with a quorum must accept a write through
+//! every node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,25 +16,25 @@ use crate::checks::workloads::{APPENDS, Operation};
 use crate::counts::{Count, Counts};
 use crate::outcome::Verdict;
 
-/// Which node is asked to take a write, into which shard.
+/// A probe write: the host to send it through, and the target shard.
 pub type Probe = (usize, ClusterId, LogId);
 
-/// What became of a probe.
 #[derive(Clone, Debug)]
 enum State {
-    /// Asked, and not answered.
+    /// The request with this id has not been answered.
     Asked(u64),
-    /// Refused, because.
+    /// The last attempt failed for this reason and will be retried.
     Refused(String),
-    /// Done.
+    /// The write succeeded.
     Done,
 }
 
-/// All probes.
+/// The state of all probe writes.
 #[derive(Debug, Default)]
 pub struct Probes {
     all: BTreeMap<Probe, State>,
-    /// Whether the table is there: asked for, or known to be.
+    /// Per shard, the id of the request that creates the probe table, or `None` once the table
+    /// exists.
     tables: BTreeMap<(ClusterId, LogId), Option<u64>>,
 }
 
@@ -49,7 +50,7 @@ impl Probes {
         if matches!(asked.operation, Operation::Restore(_)) {
             return;
         }
-        // A file may have become the content that holds no table.
+        // A restore may have replaced the content with a file that lacks the table.
         if let Reply::Failed(ShardError::Sql(error)) = reply
             && error.message.starts_with("no such table")
         {
@@ -69,7 +70,10 @@ impl Probes {
             if there {
                 self.tables.insert((asked.cluster, asked.log), None);
             }
-            self.all.insert(probe, State::Refused(format!("table made: {reply:?}")));
+            self.all.insert(
+                probe,
+                State::Refused(format!("only the table creation was attempted: {reply:?}")),
+            );
             return;
         }
         let state = match reply {
@@ -81,14 +85,14 @@ impl Probes {
             Reply::Compared { .. }
             | Reply::Session { .. }
             | Reply::Began { .. }
-            | Reply::Stepped { .. } => State::Refused("answered otherwise".to_owned()),
+            | Reply::Stepped { .. } => State::Refused("unexpected reply type".to_owned()),
         };
         self.all.insert(probe, state);
     }
 }
 
 impl World {
-    /// Asks those that have not taken a write yet; says who has not.
+    /// Sends the probes that have not succeeded yet and returns a description of each.
     pub(super) fn probe(&mut self, wanted: &[Probe]) -> Result<Vec<String>, crate::Violation> {
         for probe in wanted {
             let (host, cluster, log) = *probe;
@@ -102,7 +106,7 @@ impl World {
         let open = wanted.iter().filter_map(|probe| match self.probes.all.get(probe) {
             Some(State::Done) => None,
             Some(State::Refused(why)) => Some(format!("host {} {:?}: {why}", probe.0, probe.2)),
-            _ => Some(format!("host {} {:?}: no answer", probe.0, probe.2)),
+            _ => Some(format!("host {} {:?}: no reply", probe.0, probe.2)),
         });
         Ok(open.collect())
     }
@@ -130,7 +134,7 @@ impl World {
         let id = self.clients.peek_next();
         self.probes.all.insert((host, cluster, log), State::Asked(id));
         let asked = self.ask(host, None, (cluster, log), operation, request)?;
-        assert_eq!(asked, id, "the number that was foreseen");
+        assert_eq!(asked, id, "the request has the predicted id");
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! How processes start, stop, die and come back.
+//! The lifecycle of node processes: start, graceful stop, crash, pause and restart.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -19,7 +19,7 @@ use crate::plan::{Moment, Step, Whereabouts};
 use crate::trace::tell;
 use crate::view::{Kind, Told};
 
-/// How many backups of a disk are kept.
+/// The number of backups kept per data directory.
 pub(super) const COPIES_MAX: usize = 4;
 
 /// The seed sources of a host that uses one discovery provider.
@@ -28,7 +28,7 @@ fn provider(state: SeedSourceState) -> Vec<SeedSource> {
 }
 
 impl World {
-    /// A new directory for a host, with a new id.
+    /// Gives a host an empty directory with a new node id.
     pub(super) fn new_directory(&mut self, host: usize) -> DirId {
         let node = NodeId(self.node_dice.wide());
         let dir = self.disks.add(Directory::new(Recovered::fresh(node)));
@@ -36,7 +36,8 @@ impl World {
         dir
     }
 
-    /// A host is to start, unless it has been started since, or may not.
+    /// Starts a host, unless it has been started since `run`, has stopped permanently, or has a
+    /// stale directory that peers could not detect.
     pub(super) fn start_if(&mut self, host: usize, run: u32) -> Verdict {
         let held = &self.hosts[host];
         if held.is_up() || held.run != run || held.ended.is_some() {
@@ -50,7 +51,7 @@ impl World {
             tell!(
                 self,
                 Told::at(host, Kind::Life),
-                "host {host} stays down: its old disk could do harm nobody can know of"
+                "host {host} stays down: peers could not detect that its directory is stale"
             );
             if self.peace.is_some() {
                 self.hosts[host].ended = Some("superseded");
@@ -62,7 +63,7 @@ impl World {
 
     fn start(&mut self, host: usize, dir: DirId) -> Verdict {
         self.counts.add(Count::Starts);
-        // Somebody makes backups: the state before each start may be put back later.
+        // Back up the directory before each start, for later rollback faults.
         let now = self.now;
         self.disks.get_mut(dir).back_up(now, COPIES_MAX);
         let mut seed = [0; 32];
@@ -124,7 +125,7 @@ impl World {
         self.deliver(by.host, Input::Seeds { addrs, sources, join_targets }, false)
     }
 
-    /// The host of that process has its address by now.
+    /// Tells a process the address that its host has just been assigned.
     pub(super) fn located(&mut self, by: RunRef) -> Verdict {
         if !self.is_now(by) {
             return Ok(());
@@ -185,21 +186,21 @@ impl World {
         }
     }
 
-    /// What the release speaks that a host runs.
+    /// The protocol version of the release that a host currently runs.
     pub(super) fn protocol(&self, host: usize) -> Protocol {
         let older = self.now < self.hosts[host].plan.upgraded_at;
         if older { Protocol::FIRST } else { Protocol::NEWEST }
     }
 
-    /// A host gets the newest release: what runs there is ended, and started again.
+    /// Upgrades a host by killing its process, which then restarts with the newest release.
     pub(super) fn upgrade(&mut self, host: usize) -> Verdict {
-        tell!(self, Told::at(host, Kind::Life), "host {host} gets the newest release");
+        tell!(self, Told::at(host, Kind::Life), "host {host} is upgraded to the newest release");
         let down = self.fault_dice.between(50, 2_000) * MS;
         self.kill(host, false, Some(down))
     }
 
-    /// The process of a host is gone: of what was outstanding a prefix survives. It is started
-    /// again after `down`, if that is given.
+    /// Kills a host's process. A random prefix of its pending writes survives. If `down` is given,
+    /// the host restarts after that many nanoseconds.
     pub(super) fn kill(&mut self, host: usize, power: bool, down: Option<u64>) -> Verdict {
         if !self.hosts[host].is_up() {
             return Ok(());
@@ -218,7 +219,8 @@ impl World {
         tell!(
             self,
             Told::Dies(host),
-            "host {host} dies, {survive} of {outstanding} writes survive, power {power}"
+            "host {host} crashes, {survive} of {outstanding} pending writes survive, power loss \
+             {power}"
         );
         self.end_process(host, survive, power);
         if let Some(down) = down {
@@ -252,11 +254,12 @@ impl World {
         self.stopped[host] = None;
     }
 
-    /// A node that has said that it ends is ended.
+    /// Shuts down a node that has asked to stop, and decides from its reason whether and how the
+    /// host restarts.
     pub(super) fn finish_if_stopped(&mut self, host: usize) -> Verdict {
         let Some(reason) = self.stopped[host].take() else { return Ok(()) };
         let Some(dir) = self.hosts[host].dir else { return Ok(()) };
-        // The adapter waits for what it was told to write before the process ends.
+        // The real runtime completes pending writes before the process exits.
         let outstanding = self.disks.get(dir).outstanding();
         let failed = self.hosts[host].disk_failed;
         self.end_process(host, if failed { 0 } else { outstanding }, false);
@@ -311,7 +314,7 @@ impl World {
         Ok(())
     }
 
-    /// Whether the configuration of its cluster still has it.
+    /// Whether the directory's node is still in its cluster's committed configuration.
     fn is_listed(&self, dir: DirId) -> bool {
         let own = self.disks.get(dir);
         let cluster = own.durable.identity.cluster.and_then(|cluster| self.checks.known(cluster));
@@ -319,7 +322,8 @@ impl World {
         document.is_some_and(|document| document.servers.contains_key(&own.node))
     }
 
-    /// Whether any other server of the same cluster runs, is not about to stop, and knows who coordinates.
+    /// Whether another server of the same cluster is running, is not shutting down, and knows a
+    /// coordinator.
     fn anybody_stays(&self, dir: DirId) -> bool {
         let own = self.disks.get(dir);
         let cluster = own.durable.identity.cluster;
@@ -337,13 +341,17 @@ impl World {
         self.queue.push(at, What::Start { host, run });
     }
 
-    /// Only a directory of which there is another copy, or an older one, may be sent away.
+    /// Handles a node that stopped as stale. That is valid only if its directory was cloned or
+    /// rolled back.
     fn ended_stale(&mut self, host: usize, dir: DirId, why: &str) -> Verdict {
         self.counts.add(Count::StaleDisks);
         let node = self.disks.get(dir).node;
         if !self.disks.is_ambiguous(node) {
-            let detail = format!("host {host} {node:?}: {why}");
-            return Err(Violation::new("sound-disk-called-stale", detail));
+            let detail = format!(
+                "host {host} {node:?} stopped as stale, but its directory was never cloned or \
+                 rolled back: {why}"
+            );
+            return Err(Violation::new("valid-disk-rejected-as-stale", detail));
         }
         self.disks.get_mut(dir).retire();
         if self.hosts[host].plan.renews_stale {
@@ -355,14 +363,14 @@ impl World {
         Ok(())
     }
 
-    /// Somebody reads what the node of a host says of its log, and will do what it asks for.
+    /// Schedules an operator's replacement of a node that reported an unreadable log.
     pub(super) fn will_be_renewed(&mut self, host: usize) {
         let high_ms = if self.peace.is_some() { 500 } else { 20_000 };
         let at = self.now + self.fault_dice.between(50, high_ms) * MS;
         self.queue.push(at, What::Renew(self.run_of(host)));
     }
 
-    /// A node whose log is unreadable in part is stopped, and another takes its place.
+    /// Stops a node with an unreadable log and starts a new node on an empty directory.
     pub(super) fn take_the_place(&mut self, by: RunRef) -> Verdict {
         let Some(dir) = self.hosts[by.host].dir.filter(|_| self.is_now(by)) else { return Ok(()) };
         self.kill(by.host, false, None)?;
@@ -373,7 +381,7 @@ impl World {
         Ok(())
     }
 
-    /// A process stops for a while, and does not know it.
+    /// Pauses a process for `lasts` nanoseconds without notifying it.
     pub(super) fn pause(&mut self, host: usize, lasts: u64) {
         let held = &mut self.hosts[host];
         if !held.is_up() || held.paused {
@@ -387,13 +395,14 @@ impl World {
         tell!(self, Told::Pauses(host), "host {host} pauses for {} ms", lasts / MS);
     }
 
-    /// It goes on: the timer that was due meanwhile and what came meanwhile, in either order.
+    /// Resumes a paused process. Its expired timer fires randomly before or after the queued
+    /// inputs.
     pub(super) fn resume(&mut self, by: RunRef) -> Verdict {
         if !self.is_now(by) || !self.hosts[by.host].paused {
             return Ok(());
         }
         let host = by.host;
-        tell!(self, Told::GoesOn(host), "host {host} goes on");
+        tell!(self, Told::GoesOn(host), "host {host} resumes");
         self.hosts[host].paused = false;
         self.hosts[host].resumed = self.now;
         if self.fault_dice.one_in(2) {
@@ -413,8 +422,8 @@ impl World {
         Ok(())
     }
 
-    /// A moment has come at which a process may be meant to die; it does once the outputs of this
-    /// input are carried out.
+    /// Notes that a host has reached a crash point. If a crash is pending there, it happens after
+    /// the outputs of the current input.
     pub(super) fn arm(&mut self, host: usize, moment: Moment) {
         let held: &mut Host = &mut self.hosts[host];
         match &mut held.armed {
@@ -424,7 +433,7 @@ impl World {
         }
     }
 
-    /// The moment has come, and the outputs are carried out.
+    /// Crashes a host that has reached the crash point of its pending crash.
     pub(super) fn die_if_armed(&mut self, host: usize) -> Verdict {
         if self.dying != Some(host) {
             return Ok(());
@@ -441,28 +450,28 @@ impl World {
         }
     }
 
-    /// A copy that takes the place of another has come to a step, at which a process may be meant to die.
+    /// Notes that a host has reached a step of replacing a copy, which is a crash point.
     pub(super) fn comes_to(&mut self, host: usize, step: Step) {
         self.arm(host, Moment::Swap(step));
     }
 
-    /// The disk takes no more writes; the node is told.
+    /// Fails a host's disk and notifies the node, which must stop.
     pub(super) fn fail_disk(&mut self, host: usize, down: u64) -> Verdict {
         if !self.hosts[host].is_up() {
             return Ok(());
         }
         self.counts.add(Count::DiskFailures);
         self.hosts[host].disk_failed = true;
-        tell!(self, Told::at(host, Kind::Disk), "host {host} can write no more");
+        tell!(self, Told::at(host, Kind::Disk), "host {host}: the disk fails");
         self.deliver(
             host,
             Input::StorageFailed { reason: "no space left on device".into() },
             false,
         )?;
-        // Whoever goes on without a disk is put out of its misery.
+        // The node must stop by itself. A paused one cannot, so it is killed.
         let run = self.hosts[host].run;
         if self.hosts[host].is_up() && !self.hosts[host].paused {
-            let detail = format!("host {host} goes on with a disk that failed");
+            let detail = format!("host {host} keeps running after its disk failed");
             return Err(Violation::new("node-outlives-its-disk", detail));
         }
         if self.hosts[host].paused {

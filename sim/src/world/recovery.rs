@@ -1,5 +1,5 @@
-//! `recover --unsafe`: an operator gives up a cluster that has lost its quorum for good, and lets
-//! one survivor go on.
+//! Simulates `quorate recover --unsafe`: an operator abandons a cluster that has permanently lost
+//! its quorum and starts a new one from a survivor.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use crate::trace::tell;
 use crate::view::{Kind, Told};
 
 impl World {
-    /// For each cluster that can never decide again, an operator may give it up.
+    /// Recovers each cluster that has permanently lost its quorum, with a probability of one half.
     pub(super) fn rescue(&mut self) -> Verdict {
         let clusters: Vec<ClusterId> = self.checks.ledgers().iter().map(|l| l.cluster).collect();
         for cluster in clusters {
@@ -33,7 +33,8 @@ impl World {
             if can_elect(&logs) || self.checks.is_given_up(cluster) || self.fault_dice.one_in(2) {
                 continue;
             }
-            // The one whose log reaches farthest, as `quorate recover` advises, and can be read.
+            // Choose the survivor with the most up-to-date readable log, as `quorate recover`
+            // advises.
             let sound = |(_, dir): &(usize, DirId)| !self.disks.get(*dir).has_rotten_logs();
             let reach = |dir: &DirId| {
                 let log = &self.disks.get(*dir).durable_log;
@@ -81,7 +82,7 @@ impl World {
         tell!(
             self,
             Told::at(host, Kind::Life),
-            "host {host} is recovered: {from:?} is given up for {into:?}"
+            "host {host} runs an unsafe recovery: {from:?} is replaced by {into:?}"
         );
         self.counts.add(Count::Recoveries);
         let mut held = held.clone();
@@ -102,7 +103,8 @@ impl World {
         let mut directory = Directory::new(held);
         directory.engines = engines;
         for (log, shadow) in &directory.durable_shards {
-            // Of what the survivor's log has let go of, its copy holds the outcome.
+            // The survivor's copy may be ahead of its log, in which case the copy determines the
+            // content.
             let end = ends.get(log).copied().unwrap_or_default();
             let copy = copies.get(log).filter(|copy| copy.index > end.0);
             let end = copy.map_or(end, |copy| (copy.index, copy.term));

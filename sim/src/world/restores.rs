@@ -1,4 +1,4 @@
-//! Operators who keep the content of shards as files, and give such files to nodes to be the content.
+//! Operator backups of shards to files, and restores from such files.
 
 use std::time::Duration;
 
@@ -17,15 +17,14 @@ use crate::plan::{Content, DatabaseOrder};
 use crate::trace::tell;
 use crate::view::{Kind, Told};
 
-/// How many files are kept.
+/// The number of backup files kept.
 const BACKUPS_MAX: usize = 8;
-/// How long an operator waits.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// The table that makes each file another one.
+/// The table whose rows make each restore file unique.
 const MARKS: &str = "m";
 
 impl World {
-    /// Carries out an order that is about files; false if it is not.
+    /// Executes a backup or restore request. Returns false for any other request.
     pub(super) fn file_order(
         &mut self,
         host: usize,
@@ -46,7 +45,7 @@ impl World {
         }
     }
 
-    /// The committed content of the copy that a node has open, if that is whole.
+    /// Serializes the committed content of a node's copy, if the copy is intact.
     fn open_content(&mut self, host: usize, dir: DirId, log: LogId) -> Option<Vec<u8>> {
         let open = self.hosts[host].engines.get(&log)?.open;
         let open = open.or_else(|| self.hosts[host].node.as_ref()?.backup_source(log))?;
@@ -62,7 +61,7 @@ impl World {
         tell!(
             self,
             Told::Log(host, Kind::Copies, log),
-            "host {host} keeps {log:?} as a file of {} bytes",
+            "host {host} backs up {log:?} to a file of {} bytes",
             file.len()
         );
         self.counts.add(Count::Backups);
@@ -116,7 +115,7 @@ impl World {
     }
 }
 
-/// The same content with a row that no other file has.
+/// Adds a row that no other file has, so that the checks can identify the file by its hash.
 fn marked(mut held: Memory, number: u64) -> Memory {
     let table = Statement::new(format!("CREATE TABLE {MARKS} (k INTEGER PRIMARY KEY, v)"));
     let args = [i64::try_from(number).unwrap_or(i64::MAX), 1].map(Value::Integer);
@@ -125,11 +124,11 @@ fn marked(mut held: Memory, number: u64) -> Memory {
         let batch = [Transaction { statements: vec![statement] }];
         let at = held.position();
         let next = Position { index: Index(at.index.0 + 1), term: at.term };
-        // The table may be there, from a file before: then there is nothing to commit.
+        // If the table exists from an earlier restore, there is nothing to commit.
         let ran = held.execute(&batch, &SqlLimits::default());
         let _empty = ran.and_then(|_| held.commit(next, &[]));
     }
     let synced = held.sync();
-    assert!(synced.is_ok(), "nothing fails here");
+    assert!(synced.is_ok(), "syncing an in-memory copy cannot fail");
     held
 }

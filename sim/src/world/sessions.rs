@@ -1,5 +1,5 @@
-//! Clients in sessions: they send what they ask for until they know what became of it, again and
-//! again and to whichever node, and it is done once.
+//! Direct clients that use sessions. They retry each operation on any node until its outcome is
+//! known, and it must be applied exactly once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,40 +20,41 @@ use crate::plan::{NEVER_ENDS, SessionPlan};
 use crate::trace::tell;
 use crate::view::{Kind, Lane, Told};
 
-/// A session as its client knows it.
+/// The client's state of an open session.
 #[derive(Debug)]
 pub(super) struct Open {
     of: (ClusterId, LogId),
     pub(super) id: SessionId,
-    /// The last sequence that was used.
+    /// The last sequence number used.
     pub(super) last: u64,
-    /// What has its final answer, above `acknowledged`.
+    /// The sequence numbers above `acknowledged` that have a final reply.
     ended: BTreeSet<u64>,
-    /// All up to here have.
+    /// All sequence numbers up to this one have a final reply.
     pub(super) acknowledged: u64,
 }
 
 impl Open {
-    /// Logs number their sessions alike, those of two clusters with the same databases above all.
+    /// Compares both shard and id, because session ids are unique only within one shard of one
+    /// cluster.
     pub(super) fn is(&self, of: (ClusterId, LogId), id: SessionId) -> bool {
         (self.of, self.id) == (of, id)
     }
 }
 
-/// A request of a session, as it was sent in an attempt.
+/// One attempt of an exactly-once operation.
 #[derive(Clone, Copy, Debug)]
 pub struct Attempt {
-    /// For which operation.
+    /// The operation's id.
     pub operation: u64,
-    /// In which session.
+    /// The session that the attempt was sent in.
     pub session: SessionId,
-    /// As which request of it.
+    /// The sequence number in that session.
     pub sequence: u64,
-    /// When its time is up, in nanoseconds.
+    /// The attempt's deadline in simulated nanoseconds.
     pub until: u64,
 }
 
-/// An operation, from its first attempt on.
+/// An exactly-once operation that may still be sent.
 #[derive(Debug)]
 pub(super) struct Doing {
     pub(super) client: usize,
@@ -62,32 +63,32 @@ pub(super) struct Doing {
     pub(super) statements: Vec<Statement>,
     pub(super) session: SessionId,
     pub(super) sequence: u64,
-    /// How often it was sent in this session.
+    /// The number of attempts in the current session.
     pub(super) sent: u32,
-    /// Attempts that are not answered.
+    /// The request ids of the unanswered attempts.
     pub(super) open: BTreeSet<u64>,
-    /// It has its final answer, and is sent once more.
+    /// Whether the operation has its final reply and is only kept to send a late duplicate.
     pub(super) over: bool,
-    /// Only the latest turn that was planned for it counts.
+    /// The number of the latest scheduled turn. Earlier turns are ignored.
     turn: u32,
 }
 
-/// All sessions, and what is done in them.
+/// The sessions and operations of all direct clients.
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
     pub(super) open: BTreeMap<usize, Open>,
-    /// Who waits for one to be opened, as which request.
+    /// The id of each client's pending request to open a session.
     opening: BTreeMap<usize, u64>,
     pub(super) doing: BTreeMap<u64, Doing>,
 }
 
 impl Sessions {
-    /// How many operations of a client have not ended.
+    /// The number of a client's operations that have no final reply yet.
     fn under_way(&self, client: usize) -> usize {
         self.doing.values().filter(|doing| doing.client == client && !doing.over).count()
     }
 
-    /// Operations that have not ended, in these shards.
+    /// Describes the operations on the given shards that have no final reply yet.
     pub(super) fn unfinished(&self, of: &BTreeSet<(ClusterId, LogId)>) -> Vec<String> {
         let open = self.doing.iter().filter(|(_, doing)| !doing.over && of.contains(&doing.of));
         open.map(|(number, doing)| format!("{number} {:?}", doing.asked)).collect()
@@ -95,7 +96,7 @@ impl Sessions {
 }
 
 impl World {
-    /// Whether a client may begin another operation in its session; it opens one if it has none.
+    /// Whether a client may begin another operation. Starts opening a session if it has none.
     pub(super) fn may_begin(
         &mut self,
         which: usize,
@@ -130,11 +131,11 @@ impl World {
         let id = self.clients.peek_next();
         self.clients.sessions.opening.insert(which, id);
         let asked = self.ask(host, Some(which), of, Operation::Open, request)?;
-        assert_eq!(asked, id, "the number that was foreseen");
+        assert_eq!(asked, id, "the request has the predicted id");
         Ok(())
     }
 
-    /// A client has its answer to having asked for a session.
+    /// Handles the reply to a request to open a session.
     pub(super) fn session_answered(&mut self, which: usize, asked: &Asked, reply: &Reply) {
         self.clients.sessions.opening.remove(&which);
         if let Reply::Session { session } = reply {
@@ -146,7 +147,7 @@ impl World {
         }
     }
 
-    /// A client begins an operation, which is done once.
+    /// Begins an exactly-once operation and sends its first attempt.
     pub(super) fn begin_once(
         &mut self,
         which: usize,
@@ -175,7 +176,7 @@ impl World {
         self.attempt(number, host)
     }
 
-    /// It is an operation's turn.
+    /// Sends the next attempt of an operation, unless `turn` is outdated.
     pub(super) fn once(&mut self, number: u64, turn: u32) -> Verdict {
         let Some(doing) = self.clients.sessions.doing.get(&number) else { return Ok(()) };
         if doing.turn != turn {
@@ -208,12 +209,14 @@ impl World {
         self.attempt(number, host)
     }
 
-    /// Whether nobody will answer a request any more: it is answered, or its process has ended.
+    /// Whether no reply to a request can arrive any more, because it was answered or its process
+    /// has stopped.
     pub(super) fn is_lost(&self, id: u64) -> bool {
         self.clients.requests.get(&id).is_none_or(|request| !self.is_now(request.by))
     }
 
-    /// The host that is asked next: once all faults have ended, one that has the shard.
+    /// Chooses the host for the next attempt. In the fault-free phase, only hosts that know the
+    /// shard qualify.
     fn host_for(&mut self, which: usize, of: (ClusterId, LogId)) -> Option<usize> {
         let hosts = self.hosts.len();
         let dice = &mut self.session_dice;
@@ -228,7 +231,8 @@ impl World {
         all.find(|host| self.shard_at(*host, &name, plan.shard) == Some(of))
     }
 
-    /// An operation that was never sent in the session that it was meant for goes into the next.
+    /// Moves an operation that was not executed in its expired session to the client's next
+    /// session.
     fn renew(&mut self, number: u64, host: usize) -> Verdict {
         let Some(doing) = self.clients.sessions.doing.get_mut(&number) else { return Ok(()) };
         let which = doing.client;
@@ -238,7 +242,7 @@ impl World {
             return Ok(());
         };
         if open.of != doing.of {
-            // The shard that it was meant for is another one by now.
+            // The shard name now refers to a different shard.
             self.clients.sessions.doing.remove(&number);
             return Ok(());
         }
@@ -248,14 +252,14 @@ impl World {
         self.attempt(number, host)
     }
 
-    /// An operation has its next turn after some time.
+    /// Schedules an operation's next turn in `after` nanoseconds, cancelling any earlier one.
     pub(super) fn once_again(&mut self, number: u64, after: u64) {
         let Some(doing) = self.clients.sessions.doing.get_mut(&number) else { return };
         doing.turn += 1;
         self.queue.push(self.now + after, What::Once { operation: number, turn: doing.turn });
     }
 
-    /// A request of a session is answered.
+    /// Handles the reply to an attempt.
     pub(super) fn attempt_answered(
         &mut self,
         host: usize,
@@ -285,7 +289,7 @@ impl World {
         }
     }
 
-    /// An operation has its final answer, or once more.
+    /// Handles a final reply, which may be a duplicate.
     fn once_done(&mut self, number: u64, asked: &Asked, reply: &Reply) {
         let sessions = &mut self.clients.sessions;
         let Some(doing) = sessions.doing.get_mut(&number).filter(|doing| !doing.over) else {
@@ -316,7 +320,7 @@ impl World {
         }
     }
 
-    /// The session of an operation is not known any more.
+    /// Handles a reply that says an operation's session has expired.
     fn once_expired(
         &mut self,
         host: usize,
@@ -343,10 +347,11 @@ impl World {
         tell!(
             self,
             Told::In(Lane::Client(which), Kind::Requests),
-            "operation {number} finds its session expired, sent {sent} times"
+            "the session of operation {number} expired after {sent} attempts"
         );
         if sent == 1 && !(self.peace.is_some() && self.sessions_end_on_their_way()) {
-            // Nothing of it was done.
+            // The only attempt was rejected, so the operation can safely be retried in a new
+            // session.
             if let Some(doing) = self.clients.sessions.doing.get_mut(&number) {
                 doing.sent = 0;
             }
@@ -357,9 +362,9 @@ impl World {
         self.clients.sessions.doing.remove(&number);
     }
 
-    /// Whether a session may end before the first request in it can be there: opened through one host, and
-    /// used through another, with the owner on a third. Nobody would ever get anything done in one, which
-    /// is no fault of the nodes.
+    /// Whether the session lifetime is so short that a session may expire before its first request
+    /// arrives, when both are forwarded through other hosts to the owner. Clients then cannot make
+    /// progress, which is not a bug in the nodes.
     fn sessions_end_on_their_way(&self) -> bool {
         let Some(databases) = &self.plan.databases else { return false };
         let us = 4 * self.plan.network.way_max_us()
@@ -368,7 +373,7 @@ impl World {
         databases.limits.session_time_to_live < Duration::from_micros(us)
     }
 
-    /// All faults have ended: nobody waits for long any more.
+    /// Schedules all operations for a prompt retry at the start of the fault-free phase.
     pub(super) fn hasten_sessions(&mut self) {
         let open: Vec<u64> = self.clients.sessions.doing.keys().copied().collect();
         for number in open {
@@ -377,7 +382,7 @@ impl World {
         }
     }
 
-    /// Operations that have not ended in shards that take writes.
+    /// Describes the unfinished operations on shards that accept writes.
     pub(super) fn unfinished(&self, probes: &[super::Probe]) -> Vec<String> {
         let of = probes.iter().map(|(_, cluster, log)| (*cluster, *log)).collect();
         self.clients.sessions.unfinished(&of)

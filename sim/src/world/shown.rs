@@ -1,5 +1,6 @@
-//! What a run of a node has answered with: who asks it next, and says nothing of what it must see, is
-//! not answered from before that, unless the node has waited in vain.
+//! Checks the read watermark: the highest position that a process has returned for a shard. A
+//! default read must not be served from an older position unless the node first timed out waiting
+//! for the watermark.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,84 +14,88 @@ use super::{Failover, World};
 use crate::counts::Count;
 use crate::network::MS;
 
-/// The least that a node waits, in nanoseconds: half of what it should, for its clock may run fast.
+/// The minimum time that a node must wait, in nanoseconds. It is half the real timeout, because the
+/// node's clock may run fast.
 const WAITS: u64 = 500 * MS;
 
-/// What was asked of a node, as far as that matters here.
+/// The details of a request that the watermark check needs.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shows {
-    /// At whom.
+    /// The process that received the request.
     pub(super) by: RunRef,
-    /// Of which shard.
+    /// The shard.
     pub(super) of: (ClusterId, LogId),
-    /// When.
+    /// When the request was submitted.
     pub(super) at: u64,
-    /// How long the node was given.
+    /// The timeout given to the node.
     pub(super) timeout: Duration,
-    /// The last position that it had answered with before.
+    /// The node's watermark when the request was submitted.
     pub(super) shown: Index,
-    /// It is a read that asks for no more than the configuration says.
+    /// Whether it is a read with the default consistency level.
     pub(super) as_configured: bool,
 }
 
 impl Shows {
-    /// Whether the node may have given up by now what this is to see; a clock has last jumped then: its
-    /// own, or that of the node that reads for it.
+    /// Whether the node may have timed out waiting for the watermark. `jumped` is the time of the
+    /// last clock jump on any host, since a jump on this node or on one that reads for it ends the
+    /// wait early.
     fn has_waited(&self, now: u64, jumped: u64) -> bool {
         let timeout = u64::try_from(self.timeout.as_nanos()).unwrap_or(u64::MAX);
         jumped > self.at || now - self.at >= WAITS.min(timeout / 4)
     }
 }
 
-/// The last position that each run of a node has answered with, by shard.
+/// The expected watermark of each process and shard.
 #[derive(Debug, Default)]
 pub(super) struct Shown(BTreeMap<(RunRef, ClusterId, LogId), Furthest>);
 
 #[derive(Debug, Default)]
 struct Furthest {
     at: Index,
-    /// When an answer last told that the node had given up what it had shown.
+    /// When a reply last showed that the node had dropped its watermark.
     given_up: Option<u64>,
 }
 
-/// Why a node answered from before what it had shown, or with an error.
+/// The reason why a node replied from below its watermark, or with an error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Behind {
-    /// It has waited in vain, and has given up what it had shown.
+    /// It timed out waiting and dropped the watermark.
     GaveUp,
-    /// Another request may have made it give up before.
+    /// Another request may have made it drop the watermark first.
     AfterAnother,
-    /// It has not waited.
+    /// It did not wait.
     AtOnce,
 }
 
 impl Furthest {
-    /// A request has been answered that was to see more; `waited`: it, or another for the same, has had
-    /// the time to wait.
+    /// Classifies a reply that is below the request's watermark. `waited` says whether this
+    /// request, or another with the same watermark, had time to wait.
     fn judge(&mut self, now: u64, request: Shows, waited: bool) -> Behind {
         if waited && self.at == request.shown {
-            // Also if what was read instead has failed, and if another gave up while this one waited: the
-            // same may have been shown since, and given up anew.
+            // This also applies if the fallback read failed, or if another request dropped the
+            // watermark while this one waited. The same watermark may have been reached and dropped
+            // again since.
             *self = Self { at: Index::ZERO, given_up: Some(now) };
             return Behind::GaveUp;
         }
-        // The node gives up before the one for which it does is answered: this one was handed to it in
-        // between, and need not have waited.
+        // The node drops the watermark before it answers the request that timed out. A request
+        // submitted in between need not wait.
         let given_up = self.given_up.is_some_and(|given_up| given_up >= request.at);
         if given_up || waited { Behind::AfterAnother } else { Behind::AtOnce }
     }
 }
 
 impl Shown {
-    /// What a request must see that is handed to a node now.
+    /// The watermark for a request submitted to a process now.
     pub(super) fn of(&self, by: RunRef, cluster: ClusterId, log: LogId) -> Index {
         self.0.get(&(by, cluster, log)).map_or(Index::ZERO, |furthest| furthest.at)
     }
 }
 
 impl World {
-    /// Whether another request has waited for the same, and is not answered yet: the node gives up for
-    /// all when it does for one, and what that gets instead may take its time.
+    /// Whether another pending request has waited for the same watermark. When one request times
+    /// out, the node drops the watermark for all, and that request's fallback read may still be
+    /// running.
     fn others_have_waited(&self, request: Shows, jumped: u64) -> bool {
         let same = |other: Shows| {
             other.as_configured
@@ -101,7 +106,7 @@ impl World {
             || self.failover.iter().flat_map(Failover::open_shows).any(same)
     }
 
-    /// A node has answered.
+    /// Checks a reply against the watermark and advances the watermark.
     pub(super) fn note_shown(&mut self, request: Shows, reply: &Reply) {
         let key = (request.by, request.of.0, request.of.1);
         let at = reply.done_at().map(|at| at.index);
@@ -129,8 +134,7 @@ impl World {
 mod tests {
     use super::*;
 
-    /// A read of which nothing is asked but what the configuration says, handed over at `at`, when the
-    /// node had last answered from entry 222.
+    /// A default read submitted at time `at`, when the node's watermark was 222.
     fn read(at: u64) -> Shows {
         Shows {
             by: RunRef { host: 5, run: 1 },
@@ -143,15 +147,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_again_can_be_given_up_again() {
+    fn watermark_can_be_dropped_again_after_being_reached_again() {
         let mut furthest = Furthest { at: Index(222), given_up: None };
         assert_eq!(furthest.judge(100, read(90), false), Behind::AtOnce);
         assert_eq!(furthest.judge(200, read(10), true), Behind::GaveUp);
         assert_eq!(furthest.judge(210, read(150), false), Behind::AfterAnother);
         assert_eq!(furthest.judge(220, read(205), false), Behind::AtOnce);
 
-        // Another read shows the same; one that was waiting all the while gives it up for the second
-        // time, which excuses those that were handed over before its answer.
+        // Another read restores the watermark, and a read that was waiting all along drops it
+        // again. That excuses the reads submitted before its reply.
         furthest.at = Index(222);
         assert_eq!(furthest.judge(400, read(20), true), Behind::GaveUp);
         assert_eq!(furthest.judge(410, read(390), false), Behind::AfterAnother);

@@ -1,7 +1,8 @@
-//! Clients that move money in interactive transactions: they read two accounts, write both with what
-//! they make of that, and finish or abandon it. Whoever got between would make money or lose some.
+//! Bank transfers in interactive transactions by direct clients.
 //!
-//! Each adds a key as well, where there is a table for keys: that shows whether it was done.
+//! A transfer reads two accounts, writes the new balances, and commits or rolls back. A lack of
+//! isolation would change the total balance. If the table for keys exists, the transfer also
+//! inserts a unique key that shows whether it was committed.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,7 @@ use crate::checks::workloads::{BANK, Operation, number};
 use crate::counts::Count;
 use crate::plan::Work;
 
-/// What comes next.
+/// The next step of a transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     Begin,
@@ -23,11 +24,11 @@ enum Stage {
     Write,
     AddKey,
     End,
-    /// It is abandoned, or finished: the answer is awaited.
+    /// The commit or rollback has been sent.
     Ended,
 }
 
-/// A transaction of a client that is not over.
+/// The state of a client's unfinished transfer.
 #[derive(Debug)]
 struct Stepping {
     of: (ClusterId, LogId),
@@ -35,21 +36,22 @@ struct Stepping {
     transaction: Option<TransactionId>,
     accounts: [i64; 2],
     sum: i64,
-    /// What the accounts held.
+    /// The balances that were read.
     held: Vec<i64>,
-    /// A key that is added with it, and whether it was.
+    /// The unique key that the transfer inserts.
     key: i64,
     keyed: bool,
-    /// When it was open, as the client heard.
+    /// When the client learned that the transaction had begun.
     begun: u64,
 }
 
-/// The transactions of all clients, by client.
+/// The unfinished transfers, by client.
 #[derive(Debug, Default)]
 pub(super) struct Steps(BTreeMap<usize, Stepping>);
 
 impl World {
-    /// What a client does next, if that is in an interactive transaction.
+    /// Returns the next step of a client's transfer, sometimes starting a new one. `None` means the
+    /// client should run an ordinary operation.
     pub(super) fn next_step(
         &mut self,
         which: usize,
@@ -94,7 +96,7 @@ impl World {
                     let key = stepping.keyed.then_some(stepping.key);
                     return Some((Operation::Abandon(key), SqlKind::Abandon(of), Vec::new()));
                 }
-                // Twice as long, for clocks differ.
+                // Allow twice the limit, because clocks drift.
                 let limit = u64::try_from(limit.as_nanos()).unwrap_or(u64::MAX);
                 let late = now > stepping.begun.saturating_add(limit.saturating_mul(2));
                 let key = stepping.keyed.then_some(stepping.key);
@@ -126,7 +128,8 @@ impl World {
         self.clients.steps.0.insert(which, stepping);
     }
 
-    /// A client has the answer to its call; `None`: it will never come.
+    /// Advances a client's transfer with the reply to its last step. `None` means the reply was
+    /// lost.
     pub(super) fn stepped(&mut self, which: usize, reply: Option<&Reply>) {
         let now = self.now;
         let Some(stepping) = self.clients.steps.0.get_mut(&which) else { return };
@@ -148,7 +151,7 @@ impl World {
                 stepping.stage = Stage::AddKey;
             }
             (Stage::AddKey, Some(Reply::Stepped { error, .. })) => {
-                // There may be no table for keys.
+                // The insertion fails if the table for keys does not exist.
                 stepping.keyed = error.is_none();
                 stepping.stage = Stage::End;
             }
@@ -165,7 +168,7 @@ impl World {
         }
     }
 
-    /// A client goes on with something else. What it did not ask to be finished never is.
+    /// Forgets a client's transfer. If its end was never requested, its key must stay absent.
     fn drop_steps(&mut self, which: usize) {
         let Some(stepping) = self.clients.steps.0.remove(&which) else { return };
         if stepping.stage != Stage::Ended {

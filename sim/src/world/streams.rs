@@ -1,4 +1,5 @@
-//! Dialling, handshakes, and what arrives.
+//! Handles network events at hosts: dials, handshakes, link changes, and arriving datagrams and
+//! packets.
 
 use std::net::SocketAddr;
 
@@ -13,7 +14,7 @@ use crate::trace::tell;
 use crate::view::{Fate, Kind, Lane, Mark, Told};
 
 impl World {
-    /// What is on its way when the run ends.
+    /// Records the messages that are still in flight when the run ends.
     pub(super) fn note_under_way(&mut self) {
         if !self.trace.is_recording() {
             return;
@@ -78,8 +79,8 @@ impl World {
         self.deliver(by.host, Input::Packet { link: link.id(side), bytes }, pre_vote)
     }
 
-    /// Somebody who dialled has arrived: a handshake succeeds if and only if group, password and
-    /// encryption settings are the same.
+    /// Handles a dial that reaches its target. The handshake succeeds only if the group, password
+    /// and encryption settings match.
     pub(super) fn knock(&mut self, by: RunRef, addr: SocketAddr, mark: Option<Mark>) -> Verdict {
         if !self.is_now(by) {
             return Ok(());
@@ -146,7 +147,7 @@ impl World {
         tell!(
             self,
             Told::at(by.host, Kind::Links),
-            "host {} did not reach {addr}: {error:?}",
+            "host {} failed to dial {addr}: {error:?}",
             by.host
         );
         self.deliver(by.host, Input::DialFailed { addr, error }, false)
@@ -175,7 +176,7 @@ impl World {
         tell!(
             self,
             Told::at(by.host, Kind::Links),
-            "host {} has link {:?} to {peer:?}",
+            "host {} opens link {:?} to {peer:?}",
             by.host,
             link.id(side)
         );

@@ -1,4 +1,4 @@
-//! What clients ask for: their tables, and the next operation of each.
+//! Generates the tables and operations of the direct clients' workloads.
 
 use quorate_core::LogId;
 use quorate_core::engine::{Statement, Value};
@@ -8,13 +8,12 @@ use super::World;
 use crate::checks::workloads::{APPENDS, BANK, COUNTERS, Operation, REGISTERS};
 use crate::plan::Work;
 
-/// How many accounts there are.
+/// The number of bank accounts.
 pub(super) const ACCOUNTS: i64 = 4;
-/// What each holds at first.
 const DEPOSIT: i64 = 100;
-/// How many registers there are.
+/// The number of registers.
 const REGISTERS_MAX: i64 = 2;
-/// How many counters there are: mostly one for each client.
+/// The number of counters, which is usually enough for one per client.
 const COUNTERS_MAX: i64 = 8;
 
 pub(super) fn statement(sql: String, args: &[i64]) -> Statement {
@@ -22,7 +21,7 @@ pub(super) fn statement(sql: String, args: &[i64]) -> Statement {
     Statement::with(sql, args)
 }
 
-/// Makes a table with its first rows.
+/// Builds the operation that creates a table with its initial rows.
 pub(super) fn table(name: &'static str) -> (Operation, Vec<Statement>) {
     let mut statements =
         vec![statement(format!("CREATE TABLE {name} (k INTEGER PRIMARY KEY, v)"), &[])];
@@ -38,14 +37,14 @@ pub(super) fn table(name: &'static str) -> (Operation, Vec<Statement>) {
     (Operation::Make(name), statements)
 }
 
-/// Adds a key that was never used before.
+/// Builds the operation that inserts a unique key.
 pub(super) fn append(key: i64) -> (Operation, Vec<Statement>) {
     let sql = format!("INSERT INTO {APPENDS} (k, v) VALUES (?, ?)");
     (Operation::Append(key), vec![statement(sql, &[key, 1])])
 }
 
 impl World {
-    /// What a client does next, in the shard of this log.
+    /// Generates a client's next operation on the shard with this log.
     pub(super) fn next_operation(
         &mut self,
         which: usize,

@@ -1,4 +1,4 @@
-//! What the application of a client asks for, and how what it is told is judged.
+//! The application on top of a failover client: it generates requests and checks the responses.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,50 +24,52 @@ use crate::view::{Ask, Became, Lane, Told};
 use crate::world::What;
 use crate::world::workload::{append, statement, table};
 
-/// The first register that failover clients use; those below are of the other clients.
+/// The first register used by failover clients. Lower ones belong to direct clients.
 const FIRST_REGISTER: i64 = 1_000;
-/// How late an answer may come, by the client's clock, besides how late timers are.
+/// The tolerance for responses after the deadline, on top of timer lateness.
 const SLACK: Duration = Duration::from_millis(3);
-/// Their operations have numbers of their own.
+/// Set in the operation ids of failover clients, to keep them distinct from those of direct
+/// clients.
 pub(super) const OPERATIONS: u64 = 1 << 63;
-/// In the end each application asks until a write is done, and so often.
+/// In the fault-free phase, each application retries a final write at this base interval until it
+/// succeeds.
 const LAST_EVERY: u64 = 300 * MS;
-/// How long that may take.
+/// The timeout of the final write.
 const LAST_TIMEOUT_MS: u64 = 4_000;
 
-/// A request of an application that is not answered.
+/// An application request that has not been answered yet.
 #[derive(Debug)]
 pub(super) struct Asking {
-    /// Names it in the checks, whatever it is sent as.
+    /// The operation id used by the checks, which is the same for all retries.
     pub(super) operation: u64,
-    /// The counter to which it adds.
+    /// The counter that it increments, if any.
     pub(super) adds: Option<i64>,
     pub(super) statements: Vec<Statement>,
     pub(super) what: Operation,
-    /// By the client's clock.
+    /// The deadline on the client's clock.
     pub(super) deadline: Time,
-    /// How far each shard was when it was asked.
+    /// The progress of each shard when the request was made.
     pub(super) before: BTreeMap<(ClusterId, LogId), Before>,
-    /// What this client had seen.
+    /// The positions that this client had observed by then.
     pub(super) bound: Bound,
     pub(super) reading: Option<Reading>,
-    /// As what it was noted in the history of a register.
+    /// The register and operation number in the linearizability history.
     pub(super) noted: Option<(i64, u64)>,
-    /// Asked for after all faults had ended.
+    /// Whether it was made in the fault-free phase.
     pub(super) is_last: bool,
-    /// In the midst of which transaction.
+    /// The interactive transaction that it is part of, if any.
     pub(super) steps: Option<Box<Stepping>>,
 }
 
 impl World {
-    /// It is an application's turn.
+    /// Lets an application make its next request and schedules its next turn.
     pub(super) fn turn(&mut self, which: usize) -> Verdict {
         let calm = self.peace.is_some();
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let every = failover.apps[which].plan.every_ms * MS;
         let wait = 1 + failover.dice.tailed(every);
         let app = &failover.apps[which];
-        // One that nobody can serve does not keep the world from settling.
+        // Back off, so that a client that cannot be served does not prevent convergence.
         let after = if calm { LAST_EVERY << app.in_vain.min(5) } else { wait };
         let busy = app.open.len() >= app.plan.at_once;
         let done = calm && app.at_rest.is_ok();
@@ -97,8 +99,8 @@ impl World {
         let number = failover.next();
         let operation = OPERATIONS | number;
         if let (None, Some(first)) = (reading, statements.first_mut()) {
-            // No two writes are the same, so that what is sent can be told apart; the engine takes no
-            // notice.
+            // Add a unique, unused argument so that each write can be recognized on the wire. The
+            // engine ignores it.
             first.args.push(Value::Integer(i64::try_from(number).unwrap_or(i64::MAX)));
         }
         let ticket = TicketId(failover.next());
@@ -139,7 +141,7 @@ impl World {
         tell!(
             self,
             told,
-            "client {which} asks {}: {:?} for {timeout_ms} ms",
+            "client {which} receives request {}: {:?}, timeout {timeout_ms} ms",
             ticket.0,
             asking.what
         );
@@ -148,7 +150,7 @@ impl World {
         self.tell_client(which, Input::Request(ticket, request))
     }
 
-    /// What an application does next. Statements of no two requests are the same, but reads.
+    /// Generates an application's next operation.
     fn next_of(
         &mut self,
         which: usize,
@@ -234,7 +236,7 @@ impl World {
         }
     }
 
-    /// A client's machine answers its application.
+    /// Checks and handles a response that a failover client returns to its application.
     pub(super) fn app_answered(
         &mut self,
         which: usize,
@@ -242,31 +244,32 @@ impl World {
         answer: &Answer,
     ) -> Verdict {
         let told = Told::Answered(Ask::Ticket(which, ticket.0), Became::from(answer));
-        tell!(self, told, "client {which} is told of {}: {answer:?}", ticket.0);
+        tell!(self, told, "client {which} completes request {}: {answer:?}", ticket.0);
         let (now, late) = (self.now, Duration::from_micros(self.plan.clocks.lateness_us));
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let of = failover.told_by;
         let app = &mut failover.apps[which];
         let Some(asking) = app.open.remove(&ticket) else {
             let detail =
-                format!("client {which} is told of {}, and had been: {answer:?}", ticket.0);
-            return Err(Violation::new("answered-twice", detail));
+                format!("client {which} completes request {} a second time: {answer:?}", ticket.0);
+            return Err(Violation::new("duplicate-response", detail));
         };
         if app.plan.stranger && answer.is_ok() {
-            let detail = format!("client {which}, whom no server knows: {answer:?}");
-            return Err(Violation::new("stranger-served", detail));
+            let detail = format!("client {which} has an unknown user but was served: {answer:?}");
+            return Err(Violation::new("unknown-user-served", detail));
         }
         let local = app.clock.local(now);
-        // A clock that has just jumped shows a time at which nobody could have answered.
+        // If the clock has just jumped past the deadline, the client had no chance to respond in
+        // time.
         let jumped = now - app.jumped < 60 * MS;
-        // What comes just when the time is up may still be the answer.
+        // Allow for timer lateness around the deadline.
         if local > asking.deadline + late + late + SLACK && !jumped {
             let detail = format!(
-                "client {which} is told of {:?} {} ms after its time was up: {answer:?}",
+                "client {which} completes {:?} {} ms after its deadline: {answer:?}",
                 asking.what,
                 local.since(asking.deadline).as_millis()
             );
-            return Err(Violation::new("answered-late", detail));
+            return Err(Violation::new("response-after-deadline", detail));
         }
         app.in_vain = match (self.peace.is_some(), answer) {
             (true, Err(_)) => app.in_vain.saturating_add(1),
@@ -294,7 +297,7 @@ impl World {
         if let (Operation::Read(_, consistency), Some(Reading::Session), false) =
             (&mut asking.what, asking.reading, strict)
         {
-            // Somebody has made a database of that name with other rules.
+            // The database may have been recreated or reconfigured without linearizable reads.
             (*consistency, asking.noted) = (Consistency::AsConfigured, None);
         }
         self.note_history(&asking, of, answer);
@@ -322,7 +325,7 @@ impl World {
         failover.histories.ends(key, number, outcome, of);
     }
 
-    /// Checks what a client is told, as an answer of its shard.
+    /// Checks a response against the shard's history and the client's session guarantees.
     fn judge_answer(
         &mut self,
         which: usize,
@@ -358,18 +361,22 @@ impl World {
         }
         let Some((cluster, log)) = of else {
             return match answer {
-                // A transaction whose shard is gone is gone too, and whoever gives it up wanted that.
+                // If the shard is gone, so is the transaction, and a rollback succeeds trivially.
                 Ok(_) if matches!(asking.what, Operation::Abandon(_)) => Ok(()),
                 Ok(done) => {
-                    let detail = format!("{:?} is done, {done:?}, by no shard", asking.what);
-                    Err(Violation::new("answered-by-nobody", detail))
+                    let detail =
+                        format!("{:?} succeeded with {done:?}, but no shard replied", asking.what);
+                    Err(Violation::new("success-without-shard", detail))
                 }
                 Err(_) => Ok(()),
             };
         };
         if reply == Reply::Failed(ShardError::Superseded) {
-            let detail = format!("client {which}: {:?} waits for an answer", asking.what);
-            return Err(Violation::new("superseded-unanswered", detail));
+            let detail = format!(
+                "client {which}: {:?} was reported as superseded while still waiting for its reply",
+                asking.what
+            );
+            return Err(Violation::new("superseded-before-acknowledged", detail));
         }
         let before = asking.before.get(&(cluster, log)).copied().unwrap_or_default();
         let asked = Asked { cluster, log, operation: asking.what.clone(), before };
@@ -413,7 +420,8 @@ impl World {
                 }
             }
         }
-        // The last table need not be that of the task.
+        // A final write that is committed below its write quorum still shows that the client makes
+        // progress.
         if asking.is_last
             && let Err(ClientError::Shard(ShardError::CommittedBelowQuorum { .. })) = answer
         {
@@ -422,7 +430,7 @@ impl World {
     }
 }
 
-/// What an application asks of its shard.
+/// Builds a request for an application's shard.
 pub(super) fn request(
     plan: &AppPlan,
     statements: &[Statement],
@@ -444,7 +452,7 @@ fn value(rows: &[quorate_core::engine::Rows]) -> Option<i64> {
     number(value)
 }
 
-/// What a read must have seen, for the check by positions.
+/// The consistency level that the position-based check should expect of a read.
 fn consistency(reading: Reading, strict: bool) -> Consistency {
     match reading {
         Reading::Linearizable => Consistency::Linearizable,

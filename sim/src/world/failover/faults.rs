@@ -1,5 +1,5 @@
-//! What happens to clients alone: they are cut off, hear nothing, are not heard, lose connections, and
-//! their clocks go wrong.
+//! Faults that affect only failover clients: two-way and one-way partitions, connection resets and
+//! clock errors.
 
 use super::Happening;
 use crate::network::MS;
@@ -8,13 +8,13 @@ use crate::trace::tell;
 use crate::view::Told;
 use crate::world::{What, World};
 
-/// What does not get from a client to some hosts, or back.
+/// A partition between a client and some hosts, in one or both directions.
 #[derive(Debug)]
 pub(super) struct ClientCut {
-    /// Which one.
+    /// The id used to heal it.
     pub(super) number: u64,
     app: usize,
-    /// A bit for each host.
+    /// A bit mask of the affected hosts.
     hosts: u32,
     to_host: bool,
     to_client: bool,
@@ -78,7 +78,7 @@ impl World {
         self.queue.push(next, What::Failover(Happening::Fault));
     }
 
-    /// Every fault of clients ends.
+    /// Heals all client partitions and stops clock drift.
     pub(in crate::world) fn clients_in_peace(&mut self) {
         let now = self.now;
         let Some(failover) = &mut self.failover else { return };

@@ -1,5 +1,5 @@
-//! What must have become of clients once all faults have ended: each has its requests done, and sees the
-//! cluster as it is; and all that was refused for certain was never done.
+//! Final checks for failover clients. After faults end, each client must complete a write and learn
+//! the current layout, and no rejected write may have been applied.
 
 use std::collections::BTreeSet;
 
@@ -9,16 +9,16 @@ use crate::counts::Count;
 use crate::outcome::Verdict;
 use crate::world::{Probe, World};
 
-/// What holds a client up.
+/// The reason why a client has not converged.
 pub(in crate::world) enum HeldUp {
-    /// It has a name, and is nobody's fault.
+    /// A known, acceptable reason.
     Named(&'static str),
-    /// It is wrong.
+    /// A liveness failure, with its description.
     Wrong(String),
 }
 
 impl World {
-    /// What clients wait for once everything else has settled.
+    /// The reasons why clients have not converged although the cluster has.
     pub(in crate::world) fn clients_held_up(&self, probes: &[Probe]) -> Vec<HeldUp> {
         let Some(failover) = &self.failover else { return Vec::new() };
         let clusters: BTreeSet<ClusterId> =
@@ -28,7 +28,7 @@ impl World {
         apps.collect()
     }
 
-    /// `one`: there is no more than one cluster.
+    /// Why a client has not converged, or `None` if it has.
     fn held_up(&self, which: usize, one: bool, probes: &[Probe]) -> Option<HeldUp> {
         let failover = self.failover.as_ref()?;
         let app = &failover.apps[which];
@@ -43,8 +43,10 @@ impl World {
             return Some(match () {
                 () if !takes => HeldUp::Named("client-of-a-shard-without-writes"),
                 () if !one => HeldUp::Named("client-between-clusters"),
-                () if !self.knows_somebody(which) => HeldUp::Named("client-knows-nobody"),
-                () => HeldUp::Wrong(format!("client {which} has not written: {why}")),
+                () if !self.knows_somebody(which) => HeldUp::Named("client-knows-no-member"),
+                () => HeldUp::Wrong(format!(
+                    "client {which} has not completed its final write: {why}"
+                )),
             });
         }
         if !one {
@@ -60,27 +62,28 @@ impl World {
         }
         let owners = told.shards.iter().all(|shard| {
             let known = seen.shards.iter().find(|known| known.log == shard.log);
-            // One that it does not know may have been dropped since.
+            // A shard that the client does not know may have been dropped in a newer version.
             known.map_or(seen.version > told.version, |known| known.term >= shard.term)
         });
-        // A host that has not come back to its cluster may tell of less than others did.
+        // The client may be ahead of a host that has not rejoined its cluster.
         let newest = seen.cluster == told.cluster && seen.version >= told.version && owners;
         if !newest {
             return Some(HeldUp::Wrong(format!(
-                "client {which} sees version {} of {:?}; host {host}, which it uses, tells of \
-                 version {} of {:?}, owners known: {owners}",
+                "client {which} has layout version {} of {:?}, but its server on host {host} has \
+                 version {} of {:?} (owners up to date: {owners})",
                 seen.version, seen.cluster, told.version, told.cluster
             )));
         }
         let (told, seen) = (&failover.ends[host].copies, machine.copies());
         (told != seen).then(|| {
             HeldUp::Wrong(format!(
-                "client {which} sees copies {seen:?}; host {host}, which it uses, tells of {told:?}"
+                "client {which} has copy statuses {seen:?}, but its server on host {host} reports \
+                 {told:?}"
             ))
         })
     }
 
-    /// Whether one of the addresses that a client knows leads to a member of a cluster.
+    /// Whether a client knows the address of any running cluster member.
     fn knows_somebody(&self, which: usize) -> bool {
         let Some(app) = self.failover.as_ref().map(|failover| &failover.apps[which]) else {
             return false;
@@ -91,13 +94,13 @@ impl World {
         self.running().any(|(host, node)| {
             let known = app.plan.seeds.contains(&host)
                 || listed.contains(&super::wire::client_address(host));
-            // One that asks to be let in may keep the name of a cluster that it was taken out of.
+            // A node that is trying to join may still carry the id of a cluster that removed it.
             let is_in = matches!(node.state(), State::Member | State::Returning);
             known && is_in && node.cluster().is_some()
         })
     }
 
-    /// The run has ended: histories of registers, and what was refused.
+    /// Checks rejected writes and the linearizability of register histories at the end of the run.
     pub(in crate::world) fn judge_clients(&mut self) -> Verdict {
         let Some(failover) = &self.failover else { return Ok(()) };
         for key in &failover.refused {

@@ -1,10 +1,8 @@
-//! Clients that go on with another server when one is gone: each a process of its own with the machine
-//! of `core::client`, a clock, connections to the hosts' client ports, and an application that asks.
+//! Failover clients. Each is a simulated process with core's client state machine, its own clock,
+//! connections to the hosts' client ports, and an application that makes requests.
 //!
-//! `wire` connections · `server` their other end · `app` what the application asks for and is told ·
-//! `steps` the same in interactive transactions ·
-//! `faults` what happens to clients alone · `judge` what must have become of them in the end.
-//! All that is drawn here comes from a stream of its own, and nothing happens in a world without them.
+//! All randomness here comes from a dedicated stream, so runs without failover clients are
+//! unaffected by this module.
 
 mod app;
 mod faults;
@@ -39,89 +37,92 @@ use crate::random::{Dice, Stream};
 use crate::trace::tell;
 use crate::view::{Kind, Lane, Mark, Told};
 
-/// Something that happens to clients or their connections.
+/// An event of a failover client or one of its connections. Connections are identified by a
+/// run-wide number.
 #[derive(Clone, Debug)]
 pub enum Happening {
     /// A client's process starts.
     Start(usize),
-    /// It is an application's turn.
+    /// An application may make its next request.
     Turn(usize),
-    /// A client's timer is due; only if none was set since.
+    /// A client's timer fires.
     Timer {
-        /// Whose.
+        /// The client's index.
         app: usize,
-        /// Which one.
+        /// The event is ignored unless this is still the client's latest timer.
         generation: u64,
     },
-    /// Somebody who dials arrives.
+    /// A client's dial reaches its host.
     Knock(u64),
-    /// Something arrives at a host.
+    /// A message arrives at a host.
     AtHost(u64, Box<ToServer>, Option<Mark>),
-    /// Something arrives at a client.
+    /// A message arrives at a client.
     AtClient {
-        /// Over which line.
+        /// The connection's run-wide number.
         line: u64,
-        /// Whose.
+        /// The client's index.
         app: usize,
-        /// As the client calls the line.
+        /// The client's id for the connection.
         id: ConnectionId,
-        /// What.
+        /// The message.
         message: Box<ToClient>,
-        /// As what it is recorded.
+        /// The id in the recording, if the run is recorded.
         mark: Option<Mark>,
     },
-    /// A client finds that a connection is gone.
+    /// A client notices that a connection has closed.
     Gone(u64),
-    /// A host finds that a connection is gone.
+    /// A host notices that a connection has closed.
     HungUp(u64),
-    /// What could not be sent is tried again, towards the host or the client.
+    /// The messages that a partition blocked are retried, towards the host (true) or the client
+    /// (false).
     Again(u64, bool),
-    /// A fault of clients.
+    /// The next client fault is injected.
     Fault,
-    /// It ends.
+    /// The client partition with this id heals.
     Heal(u64),
 }
 
-/// What was sent in a session, under which sequence.
+/// Identifies a request in a session by shard, session and sequence number.
 type Name = (ClusterId, LogId, SessionId, u64);
 
-/// A client's process.
+/// An application process with its failover client.
 #[derive(Debug)]
 struct App {
     plan: AppPlan,
     machine: Option<Client>,
     clock: Clock,
-    /// When that last jumped, in the world's time.
+    /// The simulated time of the last clock fault.
     jumped: u64,
-    /// Which timer counts.
+    /// The generation of the current timer.
     generation: u64,
-    /// When it is due, in the world's time.
+    /// When the current timer fires, in simulated time.
     due: Option<u64>,
-    /// What the application has asked for and waits for.
+    /// The application's pending requests.
     open: BTreeMap<TicketId, app::Asking>,
-    /// Lines that the machine takes for open.
+    /// The connections that the client considers open.
     lines: BTreeMap<ConnectionId, u64>,
-    /// It has been told that these are gone: nothing comes of them any more.
+    /// Connections reported to the client as closed. No more messages are delivered on them.
     told_gone: BTreeSet<ConnectionId>,
-    /// Names of what it sent in sessions, and over which connection first.
+    /// For each session request sent, its operation id and the connection that it was first sent
+    /// on.
     named: BTreeMap<Name, (u64, ConnectionId)>,
-    /// It has had a session.
+    /// Whether the client has requested a session before.
     had_session: bool,
-    /// Tables that it knows to be missing.
+    /// Whether the application has to create its table next.
     lacks_table: bool,
-    /// What it last read of the register in use.
+    /// The register that it last read, and the value.
     read: Option<(i64, i64)>,
-    /// The server in use, the last one that there was.
+    /// The server that the client used most recently.
     used: Option<quorate_core::NodeId>,
     layouts: LayoutsSeen,
     guarantees: Guarantees,
-    /// How often in a row it was not done, since all faults have ended.
+    /// The number of consecutive failed requests in the fault-free phase.
     in_vain: u32,
-    /// It has written since all faults have ended; or why not.
+    /// `Ok` once a write has succeeded in the fault-free phase, otherwise the last error.
     at_rest: Result<(), String>,
 }
 
-/// All failover clients of a world.
+/// All failover clients of a run, with their connections.
 #[derive(Debug)]
 pub struct Failover {
     plan: FailoverPlan,
@@ -130,23 +131,23 @@ pub struct Failover {
     lines: BTreeMap<u64, Line>,
     last: u64,
     ends: Vec<server::HostEnd>,
-    /// Requests that nodes were given for clients, by the number of the command.
+    /// Client requests that are pending at nodes, by command id.
     asked: BTreeMap<u64, server::Asked>,
-    /// The usual delay between each client and each host.
+    /// The base delay between each client and each host.
     base: Vec<[u64; HOSTS_MAX]>,
     cuts: Vec<faults::ClientCut>,
     /// The register in use, by database and shard.
     registers: BTreeMap<(u8, &'static str), i64>,
-    /// What is asked of registers, and what comes of it.
+    /// The register histories for the linearizability check.
     pub(super) histories: Histories,
-    /// Keys that were certainly not added.
+    /// Keys whose insertion definitely failed.
     refused: BTreeSet<i64>,
-    /// Of which shard the answer is that a client is being handed.
+    /// The shard that sent the reply currently being delivered to a client.
     told_by: Option<ShardId>,
 }
 
 impl Failover {
-    /// The clients of a plan, if it has any.
+    /// Creates the failover clients of a plan, if it has any.
     #[must_use]
     pub fn of(plan: &Plan) -> Option<Self> {
         let drawn = plan.failover.clone()?;
@@ -180,7 +181,7 @@ impl Failover {
                 in_vain: 0,
                 at_rest: match app.stranger {
                     true => Ok(()),
-                    false => Err("it has asked for nothing yet".to_owned()),
+                    false => Err("no request has completed yet".to_owned()),
                 },
             });
         }
@@ -202,7 +203,7 @@ impl Failover {
         })
     }
 
-    /// A number that stands for everything drawn so far.
+    /// The hash of all random draws so far.
     pub(super) fn draws(&self) -> u64 {
         self.dice.hash()
     }
@@ -212,14 +213,14 @@ impl Failover {
         self.last
     }
 
-    /// A value or a key that nobody else uses.
+    /// Returns a unique key or value, disjoint from those of direct clients.
     fn unique(&mut self) -> i64 {
         (1 << 40) + i64::try_from(self.next()).unwrap_or(i64::MAX >> 2)
     }
 }
 
 impl World {
-    /// What happens first to clients.
+    /// Schedules the start of each client and the first client fault.
     pub(super) fn begin_failover(&mut self) {
         let Some(failover) = &mut self.failover else { return };
         let starts: Vec<u64> = failover.apps.iter().map(|app| app.plan.start_at).collect();
@@ -300,7 +301,7 @@ impl World {
         self.settle_client(which)
     }
 
-    /// Hands an input to a client's machine, and carries out what it wants.
+    /// Delivers an input to a client's state machine and executes its outputs.
     fn tell_client(&mut self, which: usize, input: Input) -> Verdict {
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let app = &mut failover.apps[which];
@@ -322,7 +323,7 @@ impl World {
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let bound = 4 * failover.apps[which].plan.requests_max + 64;
         if outputs > bound {
-            let detail = format!("client {which} wants {outputs} things for one input");
+            let detail = format!("client {which} produces {outputs} outputs for one input");
             return Err(Violation::new("queue-unbounded", detail));
         }
         self.client_is_bounded(which)?;
@@ -348,7 +349,8 @@ impl World {
         }
     }
 
-    /// What a client keeps has bounds.
+    /// Checks that a client's internal queues are bounded and that it tracks exactly the
+    /// application's pending requests.
     fn client_is_bounded(&self, which: usize) -> Verdict {
         let Some(failover) = &self.failover else { return Ok(()) };
         let app = &failover.apps[which];
@@ -357,8 +359,8 @@ impl World {
         let most = app.plan.requests_max;
         let bounds = [
             ("requests", held.requests, most),
-            ("requests on their way", held.flights, most + 8),
-            ("requests to be sent", held.ready, most),
+            ("requests in flight", held.flights, most + 8),
+            ("queued requests", held.ready, most),
             ("connections", held.connections, HOSTS_MAX + 8),
             ("known addresses", held.addresses, 3 * HOSTS_MAX),
             ("sessions", held.sessions, 3 * most + 8),
@@ -367,14 +369,15 @@ impl World {
             None if app.open.len() == held.requests => Ok(()),
             None => {
                 let detail = format!(
-                    "client {which} holds {} requests, its application waits for {}",
+                    "client {which} tracks {} requests, but its application is waiting for {}",
                     held.requests,
                     app.open.len()
                 );
                 Err(Violation::new("request-unanswered", detail))
             }
             Some((what, length, bound)) => {
-                let detail = format!("client {which} has {length} {what}, allowed are {bound}");
+                let detail =
+                    format!("client {which} has {length} {what}, but the limit is {bound}");
                 Err(Violation::new("queue-unbounded", detail))
             }
         }
@@ -386,7 +389,7 @@ impl World {
                 tell!(
                     self,
                     Told::In(Lane::Failover(which), Kind::Clients),
-                    "client {which} dials {address} as {}",
+                    "client {which} dials {address} as connection {}",
                     id.0
                 );
                 self.dial_of_client(which, id, address);
@@ -401,7 +404,7 @@ impl World {
                 tell!(
                     self,
                     Told::In(Lane::Failover(which), Kind::Clients),
-                    "client {which} closes {}",
+                    "client {which} closes connection {}",
                     id.0
                 );
                 self.close_of_client(which, id);
@@ -428,14 +431,14 @@ impl World {
                     self.counts.add(Count::StrangersRefused);
                     return Ok(());
                 }
-                let detail = format!("client {which}, which every server wants: {reason}");
+                let detail = format!("client {which} has a valid user but was refused: {reason}");
                 Err(Violation::new("client-refused", detail))
             }
             Output::Event(Event::Copies(copies)) => {
                 tell!(
                     self,
                     Told::In(Lane::Failover(which), Kind::Clients),
-                    "client {which} sees copies {copies:?}"
+                    "client {which} learns copy statuses {copies:?}"
                 );
                 self.counts.add(Count::ClientCopies);
                 Ok(())
@@ -444,7 +447,7 @@ impl World {
                 tell!(
                     self,
                     Told::In(Lane::Failover(which), Kind::Clients),
-                    "client {which} sees version {} of {:?}",
+                    "client {which} learns layout version {} of {:?}",
                     layout.version,
                     layout.cluster
                 );
@@ -456,13 +459,13 @@ impl World {
         }
     }
 
-    /// What leaves a client in a session is noted, so that what runs of it can be judged.
+    /// Checks and records a session request that a client sends, for the exactly-once checks.
     fn note_sent(&mut self, which: usize, id: ConnectionId, message: &ToServer) -> Verdict {
         let ToServer::Sql { id: number, kind, transaction, .. } = message else { return Ok(()) };
         tell!(
             self,
             Told::In(Lane::Failover(which), Kind::Clients),
-            "client {which} sends {number} over {}: {kind:?} {transaction:?}",
+            "client {which} sends {number} on connection {}: {kind:?} {transaction:?}",
             id.0
         );
         let Some(failover) = &mut self.failover else { return Ok(()) };
@@ -483,13 +486,16 @@ impl World {
             (_, None) => asking.statements == transaction.statements,
         });
         let Some(asking) = asking else {
-            let detail = format!("client {which} sends {message:?}, which nobody waits for");
-            return Err(Violation::new("sent-unasked", detail));
+            let detail = format!(
+                "client {which} sends {message:?}, which matches no pending application request"
+            );
+            return Err(Violation::new("sent-without-request", detail));
         };
         let name = (once.cluster, once.log, once.session, once.sequence);
         let first = app.named.entry(name).or_insert((asking.operation, id));
         if first.0 != asking.operation {
-            let detail = format!("client {which} gives {name:?} to a second request: {message:?}");
+            let detail =
+                format!("client {which} reuses {name:?} for a different request: {message:?}");
             return Err(Violation::new("sequence-used-twice", detail));
         }
         if first.1 != id {

@@ -1,5 +1,5 @@
-//! The hosts' end of clients' connections: what a real server does around its node, with the same code
-//! for what messages mean and what clients are told.
+//! The server side of failover clients' connections. It mimics the real server and uses the same
+//! protocol code from core.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use quorate_core::node::SqlRequest;
 use quorate_core::shard::{Consistency, Reply, ShardError, ShardId, SqlKind};
 use quorate_core::{CommandId, Input, LogId, NodeId};
 
-use crate::checks::workloads::{Asked as AskedOf, Before, Operation};
+use crate::checks::workloads::{self, Before, Operation};
 use crate::counts::Count;
 use crate::outcome::{Verdict, Violation};
 use crate::plan::NEVER_ENDS;
@@ -23,9 +23,9 @@ use crate::world::outputs::Late;
 use crate::world::shown::Shows;
 use crate::world::{Failover, RunRef, World};
 
-/// Commands from here on are of failover clients.
+/// Command ids from this value on belong to failover clients.
 const FIRST: u64 = 1 << 62;
-/// Requests at one host that may be under way.
+/// The maximum number of pending client requests across all hosts.
 const ASKED_MAX: usize = 16 * 1024;
 
 /// Whether a command is a request of a failover client.
@@ -33,33 +33,33 @@ pub(in crate::world) fn is_of_a_client(id: CommandId) -> bool {
     id.0 >= FIRST
 }
 
-/// One host's clients, by the line of each.
+/// The client connections of one host.
 #[derive(Debug, Default)]
 pub(super) struct HostEnd {
     services: BTreeMap<u64, Service>,
-    /// What came while the process was stopped.
+    /// Messages, and new connections (`None`), that arrived while the process was paused.
     inbox: Vec<(u64, Option<ToServer>)>,
-    /// What clients were told last.
+    /// The layout last pushed to clients.
     told: Option<Layout>,
-    /// The cluster may look otherwise than they were told.
+    /// Whether the layout may have changed since it was last pushed.
     stale: bool,
-    /// The copies that are not whole, as they were told last.
+    /// The reports of unhealthy copies last pushed to clients.
     pub(super) copies: Vec<(LogId, NodeId, CopyReport)>,
 }
 
-/// A request that a node was given for a client.
+/// A failover client's request that is pending at a node.
 #[derive(Debug)]
 pub(super) struct Asked {
     by: RunRef,
     line: u64,
     id: u64,
     kind: SqlKind,
-    /// What the node had shown of the shard, if it knows that.
+    /// The context for the read watermark check, if the node knows the shard.
     shows: Option<Shows>,
 }
 
 impl Failover {
-    /// What nodes are asked to see that they have shown before.
+    /// The pending requests, in the form that the read watermark check takes.
     pub(in crate::world) fn open_shows(&self) -> impl Iterator<Item = Shows> {
         self.asked.values().filter_map(|asked| asked.shows)
     }
@@ -70,7 +70,7 @@ impl World {
         self.failover.as_mut().map(|failover| &mut failover.ends[host])
     }
 
-    /// A host has taken a connection.
+    /// Handles a connection that a host has accepted.
     pub(super) fn accepted(&mut self, number: u64) {
         let Some(line) = self.failover.as_ref().and_then(|f| f.lines.get(&number)) else { return };
         let host = line.host;
@@ -108,7 +108,7 @@ impl World {
         }
     }
 
-    /// Something arrives at a host.
+    /// Handles a client message that arrives at a host.
     pub(super) fn at_host(
         &mut self,
         number: u64,
@@ -148,27 +148,30 @@ impl World {
                 let Some(failover) = &mut self.failover else { return Ok(()) };
                 failover.asked.insert(command, Asked { by, line: number, id, kind, shows });
                 if failover.asked.len() > ASKED_MAX {
-                    let detail = format!("{} requests of clients", failover.asked.len());
+                    let detail = format!(
+                        "{} client requests are pending at the nodes",
+                        failover.asked.len()
+                    );
                     return Err(Violation::new("queue-unbounded", detail));
                 }
                 self.counts.add(Count::Requests);
                 tell!(
                     self,
                     Told::at(host, Kind::Requests),
-                    "host {host} is asked {command} for line {number}: {kind:?}"
+                    "host {host} receives request {command} on connection {number}: {kind:?}"
                 );
                 let input = Input::Sql { id: CommandId(command), request };
                 return self.deliver(host, input, false);
             }
             Err(wrong) => {
-                let detail = format!("host {host}, line {number}: {wrong}");
+                let detail = format!("host {host}, connection {number}: {wrong}");
                 return Err(Violation::new("protocol-broken-by-client", detail));
             }
         }
         Ok(())
     }
 
-    /// What a node is asked to see that it has shown before.
+    /// Captures the context for the read watermark check of a request.
     fn shows(&self, by: RunRef, request: &SqlRequest) -> Option<Shows> {
         let document = self.hosts[by.host].node.as_ref()?.configuration()?;
         let shard = document.shard(&request.database, request.shard.as_deref().unwrap_or(MAIN));
@@ -178,7 +181,7 @@ impl World {
         Some(Shows { by, of, at: self.now, timeout: request.timeout, shown, as_configured })
     }
 
-    /// A node answers a request of a client.
+    /// Checks a node's reply to a failover client's request and sends it to the client.
     pub(in crate::world) fn client_replied(
         &mut self,
         host: usize,
@@ -189,14 +192,17 @@ impl World {
         tell!(
             self,
             Told::at(host, Kind::Requests),
-            "host {host} answers {} of {of:?}: {reply:?}",
+            "host {host} replies to {} for {of:?}: {reply:?}",
             id.0
         );
         let run = self.run_of(host);
         let asked = self.failover.as_mut().and_then(|failover| failover.asked.remove(&id.0));
         let Some(asked) = asked.filter(|asked| asked.by == run) else {
-            let detail = format!("host {host} answers command {}: {reply:?}: nobody asked", id.0);
-            return Err(Violation::new("answered-wrongly", detail));
+            let detail = format!(
+                "host {host} replies to command {} with {reply:?}, but no such request is pending",
+                id.0
+            );
+            return Err(Violation::new("unexpected-reply", detail));
         };
         self.count_reply(&reply);
         if let Some(shows) = asked.shows {
@@ -211,7 +217,7 @@ impl World {
         Ok(())
     }
 
-    /// What the answer promises is checked once all outputs of the input are there.
+    /// Queues the checks of a reply, to run after all outputs of the current input.
     fn judge_reply(&mut self, host: usize, asked: &Asked, reply: &Reply, of: Option<ShardId>) {
         let Some(of) = of else { return };
         let promises = Acknowledged::of(asked.kind);
@@ -220,7 +226,7 @@ impl World {
         if let Reply::Session { .. } = reply {
             self.counts.add(Count::SessionsOpened);
             let (cluster, log, before) = (of.cluster, of.log, Before::default());
-            let opened = AskedOf { cluster, log, operation: Operation::Open, before };
+            let opened = workloads::Asked { cluster, log, operation: Operation::Open, before };
             self.late.push(Late::Answered(Box::new(opened), reply.clone()));
         }
         let Some(once) = asked.kind.once() else { return };
@@ -239,14 +245,14 @@ impl World {
         }
     }
 
-    /// The cluster may look otherwise, as a node says.
+    /// Notes that a node reported a change that may affect the layout.
     pub(in crate::world) fn layout_is_stale(&mut self, host: usize) {
         if let Some(end) = self.host_end(host) {
             end.stale = true;
         }
     }
 
-    /// Clients of a host are told how the cluster looks, if that is otherwise than they were told.
+    /// Pushes the layout to a host's clients if it has changed.
     pub(in crate::world) fn push_layout(&mut self, host: usize) {
         let Some(failover) = &mut self.failover else { return };
         let end = &mut failover.ends[host];
@@ -263,7 +269,7 @@ impl World {
         }
     }
 
-    /// Clients of a host are told which copies are not whole, as its node says.
+    /// Pushes a node's reports of unhealthy copies to its clients.
     pub(in crate::world) fn push_copies(
         &mut self,
         host: usize,
@@ -282,7 +288,7 @@ impl World {
         }
     }
 
-    /// A process that was stopped goes on with what came meanwhile.
+    /// Processes the connections and messages that arrived while a process was paused.
     pub(in crate::world) fn clients_resume(&mut self, host: usize) -> Verdict {
         let run = self.hosts[host].run;
         let inbox =
@@ -299,7 +305,7 @@ impl World {
         Ok(())
     }
 
-    /// A host's process has ended: its clients' connections are gone.
+    /// Closes all client connections of a process that has stopped.
     pub(in crate::world) fn clients_end(&mut self, host: usize, silent: bool) {
         let by = self.run_of(host);
         let Some(failover) = &mut self.failover else { return };
@@ -313,7 +319,7 @@ impl World {
         }
     }
 
-    /// A host finds that a connection is gone.
+    /// Handles a host noticing that a connection has closed.
     pub(super) fn hung_up(&mut self, number: u64) {
         let Some(failover) = &mut self.failover else { return };
         let Some(line) = failover.lines.get_mut(&number) else { return };
@@ -326,7 +332,7 @@ impl World {
         }
     }
 
-    /// What a client is told of the node that it has reached.
+    /// Delivers a server's message to a client's state machine.
     pub(super) fn received(
         &mut self,
         which: usize,
@@ -336,7 +342,7 @@ impl World {
         tell!(
             self,
             Told::In(Lane::Failover(which), Kind::Clients),
-            "client {which} hears over {}: {message:?}",
+            "client {which} receives on connection {}: {message:?}",
             id.0
         );
         let Some(failover) = &mut self.failover else { return Ok(()) };
@@ -358,7 +364,7 @@ impl World {
         Ok(())
     }
 
-    /// The node that a client's server in use is, and its host.
+    /// The host that runs `node`.
     pub(super) fn host_of(&self, node: NodeId) -> Option<usize> {
         self.running().find(|(_, held)| held.id() == node).map(|(host, _)| host)
     }

@@ -1,6 +1,8 @@
-//! Applications that move money in interactive transactions, through a client that fails over: they
-//! read two accounts, write both with what they make of that, add a key, and finish or abandon it.
-//! Whoever got between would make money or lose some; the key shows whether it was done.
+//! Bank transfers in interactive transactions through a failover client.
+//!
+//! A transfer reads two accounts, writes the new balances, inserts a unique key, and then commits
+//! or rolls back. A lack of isolation would change the total balance. The key shows whether the
+//! transaction was committed.
 
 use std::time::Duration;
 
@@ -18,18 +20,18 @@ use crate::view::{Ask, Lane, Told};
 use crate::world::steps::balance;
 use crate::world::workload::{ACCOUNTS, append, statement};
 
-/// What was asked for last.
+/// The step of a transfer that was requested last.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     Begin,
     Read,
     Write,
     AddKey,
-    /// To be finished or abandoned.
+    /// The commit or rollback.
     End,
 }
 
-/// A transaction of an application.
+/// The state of an application's transfer.
 #[derive(Clone, Debug)]
 pub(super) struct Stepping {
     stage: Stage,
@@ -41,7 +43,7 @@ pub(super) struct Stepping {
 }
 
 impl World {
-    /// An application begins a transaction.
+    /// Starts a transfer between two random accounts.
     pub(super) fn begin_steps(&mut self, which: usize) -> Verdict {
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let accounts = u64::try_from(ACCOUNTS).unwrap_or(2);
@@ -90,13 +92,19 @@ impl World {
         };
         let (who, ask) = (Lane::Failover(which), Ask::Ticket(which, ticket.0));
         let told = Told::Asks { ask, who, host: None, log: None, what: &kind };
-        tell!(self, told, "client {which} asks {}: {kind:?} for {timeout_ms} ms", ticket.0);
+        tell!(
+            self,
+            told,
+            "client {which} receives request {}: {kind:?}, timeout {timeout_ms} ms",
+            ticket.0
+        );
         self.counts.add(Count::ClientRequests);
         app.open.insert(ticket, asking);
         self.tell_client(which, Input::Request(ticket, request))
     }
 
-    /// A call in a transaction that goes on is answered. Whether it was one.
+    /// Handles the response to an intermediate step of a transfer and sends the next step. Returns
+    /// false if the request was not such a step.
     pub(super) fn step_answered(
         &mut self,
         which: usize,
@@ -137,7 +145,7 @@ impl World {
                 let both = both.map(|(v, k)| statement(sql.clone(), &[*v, k])).collect();
                 (Kind::Step, Operation::Step, both)
             }
-            // Such a row there is not.
+            // One of the accounts does not exist.
             Stage::Read => {
                 stepping.stage = Stage::End;
                 (Kind::Abandon, Operation::Abandon(None), Vec::new())
@@ -147,7 +155,7 @@ impl World {
                 (Kind::Step, Operation::Step, append(stepping.key).1)
             }
             Stage::AddKey | Stage::End => {
-                // There may be no table for keys.
+                // The insertion fails if the table for keys does not exist.
                 stepping.keyed = answer.is_ok();
                 stepping.stage = Stage::End;
                 let key = stepping.keyed.then_some(stepping.key);
@@ -164,7 +172,7 @@ impl World {
         self.ask_in_steps(which, stepping, kind(of), what, statements).map(|()| true)
     }
 
-    /// An application goes on with something else: what it did not ask to be finished never is.
+    /// Drops a transfer after an error. It was never committed, so its key must stay absent.
     fn leave_steps(&mut self, which: usize, stepping: &Stepping, error: &ClientError) -> Verdict {
         if let Some(failover) = &mut self.failover {
             failover.refused.insert(stepping.key);

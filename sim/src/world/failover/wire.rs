@@ -1,5 +1,5 @@
-//! Connections of clients: in order, or broken, or silent; what is on its way when one breaks is lost,
-//! and what one end closes the other learns of in its own time, or never.
+//! Simulated client connections. Messages arrive in order and are lost if the connection breaks.
+//! When one end closes, the other notices after a delay or a timeout.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -14,12 +14,12 @@ use crate::trace::tell;
 use crate::view::{Fate, Kind, Lane, Mark, Told};
 use crate::world::{RunRef, What, World};
 
-/// The port of clients; simulated, like every address here.
+/// The simulated client port.
 const PORT: u16 = 2424;
-/// How many messages may wait for a partition to end before the sender gives the line up.
+/// The number of messages that may queue up behind a partition before the connection is reset.
 const STALLED_MAX: usize = 1_000;
 
-/// Where a host listens for clients.
+/// The address on which a host listens for clients.
 #[must_use]
 pub(in crate::world) fn client_address(host: usize) -> SocketAddr {
     let last = u8::try_from(host + 1).unwrap_or(u8::MAX);
@@ -31,26 +31,27 @@ fn listener_at(address: SocketAddr) -> Option<usize> {
     host_at(node).filter(|_| address.port() == PORT)
 }
 
-/// A connection of a client, until both ends know that it is gone.
+/// A client connection. It exists until both ends know that it has closed.
 #[derive(Debug)]
 pub(super) struct Line {
-    /// Whose.
+    /// The client's index.
     pub(super) app: usize,
-    /// As its client calls it.
+    /// The client's id for the connection.
     pub(super) id: ConnectionId,
-    /// To which host.
+    /// The host's index.
     pub(super) host: usize,
-    /// The process that has accepted it.
+    /// The process that accepted the connection.
     pub(super) run: Option<RunRef>,
-    /// The client's end is open, as far as the client has said or was told.
+    /// Whether the client considers the connection open.
     client_open: bool,
-    /// The host's end is.
+    /// Whether the host considers the connection open.
     pub(super) host_open: bool,
-    /// What the client has closed comes to it all the same if it is on its way.
+    /// Whether messages in flight are still delivered after the client closes its end.
     after_close: bool,
-    /// Broken: nothing more gets through.
+    /// Whether the connection is broken, so that nothing more gets through.
     dead: bool,
-    /// Nothing arrives before this, towards the client and towards the host.
+    /// The earliest time for the next arrival at the client and at the host, which keeps messages
+    /// in order.
     horizon: [u64; 2],
     to_host: VecDeque<(ToServer, Option<Mark>)>,
     to_client: VecDeque<(ToClient, Option<Mark>)>,
@@ -61,12 +62,12 @@ const TO_CLIENT: usize = 0;
 const TO_HOST: usize = 1;
 
 impl Failover {
-    /// The host at the other end of a line.
+    /// The host at the other end of a connection.
     pub(in crate::world) fn host_of_line(&self, number: u64) -> Option<usize> {
         self.lines.get(&number).map(|line| line.host)
     }
 
-    /// The usual delay between a client and a host, and more at times.
+    /// Draws the delay of one message between a client and a host.
     fn delay(&mut self, app: usize, host: usize, slow: u64) -> u64 {
         let base = self.base[app][host];
         base + self.dice.below(base + 1) + slow
@@ -74,7 +75,7 @@ impl Failover {
 }
 
 impl World {
-    /// Whether something gets from a client to a host, or back.
+    /// Whether no partition blocks the given direction between a client and a host.
     fn is_open(&self, app: usize, host: usize, to_host: bool) -> bool {
         let Some(failover) = &self.failover else { return false };
         if self.peace.is_some() {
@@ -124,7 +125,7 @@ impl World {
         self.queue.push(self.now + delay, What::Failover(Happening::Knock(number)));
     }
 
-    /// A client's dial arrives at its host: it is accepted, refused, or never answered.
+    /// Handles a dial that reaches its host. It is accepted, refused, or times out.
     pub(super) fn knock_of_client(&mut self, number: u64) -> Verdict {
         let Some(line) = self.failover.as_ref().and_then(|f| f.lines.get(&number)) else {
             return Ok(());
@@ -140,7 +141,8 @@ impl World {
         if nowhere || !open || !self.hosts[host].is_up() {
             self.counts.add(Count::ClientDialsFailed);
             let Some(failover) = &mut self.failover else { return Ok(()) };
-            // Where a process is gone the system answers, unless the machine is gone too.
+            // If only the process is down, the OS refuses the connection at once. If the machine is
+            // down too, the dial times out.
             let silent = !open || failover.dice.one_in(4);
             let after = if silent { late } else { delay };
             if let Some(line) = failover.lines.get_mut(&number) {
@@ -158,7 +160,7 @@ impl World {
         Ok(())
     }
 
-    /// A client sends over a line.
+    /// Sends a message from a client to a host.
     pub(super) fn send_to_host(&mut self, app: usize, id: ConnectionId, message: ToServer) {
         let Some(failover) = &mut self.failover else { return };
         let Some(number) = failover.apps[app].lines.get(&id).copied() else { return };
@@ -178,7 +180,7 @@ impl World {
         self.queue.push(at, What::Failover(Happening::AtHost(number, Box::new(message), mark)));
     }
 
-    /// A host sends over a line.
+    /// Sends a message from a host to a client.
     pub(super) fn send_to_client(&mut self, number: u64, message: ToClient) {
         if self.breaks_now(number) {
             return;
@@ -203,7 +205,8 @@ impl World {
         self.queue.push(at, What::Failover(what));
     }
 
-    /// When what is sent now arrives: streams keep their order.
+    /// Draws the arrival time of a message sent now, after all earlier messages in the same
+    /// direction.
     fn arrives_at(&mut self, number: u64, way: usize) -> u64 {
         let Some(line) = self.failover.as_ref().and_then(|f| f.lines.get(&number)) else {
             return self.now;
@@ -223,7 +226,7 @@ impl World {
         at
     }
 
-    /// Whether a line breaks as something is sent over it.
+    /// Randomly resets a connection on a send. Returns whether it did.
     fn breaks_now(&mut self, number: u64) -> bool {
         let calm = self.peace.is_some();
         let Some(failover) = &mut self.failover else { return false };
@@ -235,7 +238,7 @@ impl World {
         breaks
     }
 
-    /// A line breaks: what is on its way is lost, and each end finds out in its own time.
+    /// Breaks a connection, losing the messages in flight. Each end notices after its own delay.
     pub(super) fn break_line(&mut self, number: u64) {
         let late = self.give_up_after();
         let Some(failover) = &mut self.failover else { return };
@@ -270,7 +273,8 @@ impl World {
         }
     }
 
-    /// What did not get through is tried again, or the line is given up.
+    /// Retries the messages blocked by a partition, or resets the connection if they have waited
+    /// too long.
     pub(super) fn try_line_again(&mut self, number: u64, to_host: bool) {
         let give_up = self.give_up_after();
         let now = self.now;
@@ -304,7 +308,7 @@ impl World {
         }
     }
 
-    /// A client closes its end.
+    /// Closes the client's end of a connection.
     pub(super) fn close_of_client(&mut self, app: usize, id: ConnectionId) {
         let Some(failover) = &mut self.failover else { return };
         let Some(number) = failover.apps[app].lines.remove(&id) else { return };
@@ -325,7 +329,7 @@ impl World {
         self.queue.push(at, What::Failover(Happening::HungUp(number)));
     }
 
-    /// Something arrives at a client.
+    /// Handles a message that arrives at a client.
     pub(super) fn at_client(
         &mut self,
         number: u64,
@@ -350,7 +354,7 @@ impl World {
         self.received(which, id, message)
     }
 
-    /// A client finds that a connection is gone.
+    /// Handles a client noticing that a connection has closed.
     pub(super) fn line_gone(&mut self, number: u64) -> Verdict {
         let Some(failover) = &mut self.failover else { return Ok(()) };
         let Some(line) = failover.lines.get_mut(&number) else { return Ok(()) };
@@ -368,7 +372,7 @@ impl World {
         tell!(
             self,
             Told::In(Lane::Failover(which), Kind::Clients),
-            "client {which} loses {}",
+            "client {which} loses connection {}",
             id.0
         );
         self.tell_client(which, Input::Closed(id))
@@ -380,7 +384,8 @@ impl World {
         }
     }
 
-    /// The host's end is closed; the client learns of it in its own time, or finds out by itself.
+    /// Closes the host's end of a connection. The client notices after a network delay or, if
+    /// `silent` or partitioned, after a timeout.
     pub(super) fn host_closes(&mut self, number: u64, silent: bool) {
         let late = self.give_up_after();
         let Some(line) = self.failover.as_ref().and_then(|f| f.lines.get(&number)) else { return };
@@ -394,7 +399,7 @@ impl World {
         line.dead |= abrupt || silent;
         line.to_client.clear();
         if dead {
-            // Whoever is there learns of it already.
+            // The connection was already broken, so the client's notification is already scheduled.
             return;
         }
         let after = self.now + if hears { delay } else { late };
