@@ -1,14 +1,14 @@
-//! Where the binary under test is.
+//! Locates or builds the binaries under test.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// The path of the binary `quorate`, built from the present sources, in the profile of this test.
-/// `QUORATE_BIN` names another one instead, such as the one that is shipped.
+/// Builds `quorate` from the current sources, in the profile of this test, and returns its path.
+/// `QUORATE_BIN` selects an existing binary instead, such as a release build.
 ///
 /// # Panics
-/// If it does not build.
+/// If the build fails.
 pub fn quorate() -> &'static Path {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
     PATH.get_or_init(|| {
@@ -25,10 +25,10 @@ pub fn quorate() -> &'static Path {
     })
 }
 
-/// The path of the simulator, built for speed.
+/// Builds the simulator in release mode and returns its path.
 ///
 /// # Panics
-/// If it does not build.
+/// If the build fails.
 pub fn simulator() -> &'static Path {
     static PATHS: OnceLock<[PathBuf; 1]> = OnceLock::new();
     let how = How { release: true, target: None, flags: None };
@@ -36,30 +36,31 @@ pub fn simulator() -> &'static Path {
     path
 }
 
-/// The path of a simulator of its own whose core has the deliberate faults.
+/// Builds the simulator with the deliberate faults compiled into the core, and returns its path.
 ///
 /// # Panics
-/// If it does not build.
+/// If the build fails.
 pub fn simulator_with_faults() -> &'static Path {
     let [simulator, _] = with_faults();
     simulator
 }
 
-/// The path of a model checker of its own whose core has the deliberate faults.
+/// Builds the model checker with the deliberate faults compiled into the core, and returns its
+/// path.
 ///
 /// # Panics
-/// If it does not build.
+/// If the build fails.
 pub fn model_with_faults() -> &'static Path {
     let [_, model] = with_faults();
     model
 }
 
-/// Both at once, so that they share one core.
+/// Builds both in one Cargo invocation, so that the core is compiled once.
 fn with_faults() -> &'static [PathBuf; 2] {
     static PATHS: OnceLock<[PathBuf; 2]> = OnceLock::new();
     let how = How {
         release: true,
-        // A directory of its own: nothing of it can get into what is shipped.
+        // A separate target directory keeps the faults out of release artifacts.
         target: Some("target/faults"),
         flags: Some("--cfg quorate_faults"),
     };
@@ -72,7 +73,7 @@ struct How {
     flags: Option<&'static str>,
 }
 
-/// Where the binaries are that are named like the packages which they are of.
+/// Builds the binary of the same name in each of `packages`, and returns the paths.
 fn build<const N: usize>(packages: [&str; N], how: How) -> [PathBuf; N] {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
@@ -84,13 +85,13 @@ fn build<const N: usize>(packages: [&str; N], how: How) -> [PathBuf; N] {
     command.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
     let output = command.output().expect("cargo runs");
     let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{packages:?} do not build:\n{said}");
+    assert!(output.status.success(), "failed to build {packages:?}:\n{said}");
     let said = String::from_utf8_lossy(&output.stdout);
     let built: Vec<serde_json::Value> =
         said.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
     packages.map(|package| {
         let mut paths = built.iter().filter(|message| message["target"]["name"] == package);
         let path = paths.find_map(|message| message["executable"].as_str().map(PathBuf::from));
-        path.unwrap_or_else(|| panic!("cargo does not name the binary {package}"))
+        path.unwrap_or_else(|| panic!("cargo reported no executable for {package}"))
     })
 }

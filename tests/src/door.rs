@@ -1,5 +1,5 @@
-//! A way to a node over HTTP that survives the node's restarts: for threads that go on while others
-//! stop and start it.
+//! An HTTP client that keeps working across restarts of its node, for threads that send requests
+//! while the test stops and starts the node.
 
 use std::fs;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use ureq::Agent;
 use crate::Node;
 use crate::net::Namespace;
 
-/// A way to a node, found anew with each request.
+/// An HTTP client for one node. It rereads the node's address and admin token for every request.
 #[derive(Clone)]
 pub struct Door {
     data: PathBuf,
@@ -21,7 +21,7 @@ pub struct Door {
 }
 
 impl Door {
-    /// To the node that uses the same data directory as `node`, now or later.
+    /// Creates a client for whichever process uses the data directory of `node`, now or later.
     #[must_use]
     pub fn to(node: &Node) -> Self {
         let config = Agent::config_builder();
@@ -34,15 +34,15 @@ impl Door {
         }
     }
 
-    /// Posts JSON with the node's token; the code and the JSON of the answer.
+    /// Posts JSON with the node's admin token. Returns the status code and the response body.
     ///
     /// # Errors
-    /// Nobody answers, or not to the end: what was asked may have been done.
+    /// If no complete response arrives. The request may still have been applied.
     pub fn post(&self, path: &str, body: &Value) -> Result<(u16, Value), String> {
         self.space.inside(|| self.ask(path, body))
     }
 
-    /// Does something on a thread that is in the node's network.
+    /// Runs `work` on a thread in the node's network namespace.
     pub fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         self.space.inside(work)
     }
@@ -53,7 +53,7 @@ impl Door {
         };
         let presence: Value =
             serde_json::from_str(&text("node.json")?).map_err(|e| e.to_string())?;
-        let at = presence["http"].as_str().ok_or("no HTTP")?;
+        let at = presence["http"].as_str().ok_or("node.json has no HTTP address")?;
         let request = self.agent.post(format!("http://{at}{path}"));
         let request =
             request.header("authorization", format!("Bearer {}", text("admin.token")?.trim()));

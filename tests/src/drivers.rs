@@ -1,8 +1,8 @@
-//! The libSQL drivers of other languages, and what drives a browser, installed once and then found under
-//! `target/drivers`.
+//! Installs the JavaScript and Python libSQL drivers and the browser automation library, and caches
+//! them under `target/drivers`.
 //!
-//! Their versions, and the hashes of what is fetched, are pinned by the files beside the scripts that use
-//! them. `npm` and `pip` fetch them as they are configured to; nothing here names a registry.
+//! Lock files next to the scripts pin all versions and hashes. `npm` and `pip` download from
+//! whichever registry they are configured to use.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -12,25 +12,26 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::fs::{FlockOperation, flock};
 
-/// Where the scripts are, and the files that say what they need.
+/// The directory of the driver test scripts and their lock files.
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/real/hrana");
-/// The same of those that drive a browser.
+/// The directory of the browser test scripts and their lock files.
 const PAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/view");
 
-/// A driver of another language, ready to be used.
+/// The language of a driver test script.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Language {
-    /// `@libsql/client` of npm.
+    /// Uses `@libsql/client` from npm.
     JavaScript,
-    /// `libsql-client` and `libsql` of PyPI.
+    /// Uses `libsql-client` and `libsql` from PyPI.
     Python,
 }
 
-/// A script and the program that runs it: what to call it by, and its own path.
+/// Installs the drivers for `language` if necessary. Returns the paths of the interpreter and of
+/// the script `name`.
 ///
 /// # Panics
-/// If the drivers cannot be installed: without `npm` or `python3`, or without a way to a registry the
-/// first time.
+/// If the drivers cannot be installed: `npm` or `python3` is missing, or no registry is reachable
+/// on first use.
 #[must_use]
 pub fn script(language: Language, name: &str) -> (PathBuf, PathBuf) {
     static JAVASCRIPT: OnceLock<PathBuf> = OnceLock::new();
@@ -59,25 +60,25 @@ pub fn script(language: Language, name: &str) -> (PathBuf, PathBuf) {
     }
 }
 
-/// What a Chromium is called, by those who package it.
+/// Executable names under which Chromium is packaged.
 const CHROMIUM: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
 
-/// What looks at a page in the browser of this machine.
+/// The programs needed to run a browser test.
 #[derive(Clone, Debug)]
 pub struct Browser {
-    /// The program that runs the script.
+    /// The Node.js executable.
     pub node: PathBuf,
-    /// The script.
+    /// The test script.
     pub script: PathBuf,
-    /// The browser, for the script to start.
+    /// The browser executable that the script launches.
     pub chromium: PathBuf,
 }
 
-/// A script that drives the browser of this machine, with what it needs.
+/// Finds Chromium and installs the dependencies of the browser test script `name`.
 ///
 /// # Panics
-/// If there is no Chromium, or what drives it cannot be installed: without `npm`, or without a way to a
-/// registry the first time.
+/// If Chromium is missing or the dependencies cannot be installed: `npm` is missing, or no registry
+/// is reachable on first use.
 #[must_use]
 pub fn browser(name: &str) -> Browser {
     static DIR: OnceLock<PathBuf> = OnceLock::new();
@@ -85,7 +86,8 @@ pub fn browser(name: &str) -> Browser {
     let places = |name| std::env::split_paths(&path).map(move |dir| dir.join(name));
     let Some(chromium) = CHROMIUM.iter().flat_map(places).find(|file| file.is_file()) else {
         panic!(
-            "no browser on PATH ({CHROMIUM:?}): this test looks at pages with one; apt-get install chromium"
+            "no browser found on PATH (tried {CHROMIUM:?}); install one with `apt-get install \
+             chromium`"
         );
     };
     let dir = DIR
@@ -98,19 +100,23 @@ fn npm(dir: &Path) {
     run(Command::new("npm").args(args).current_dir(dir));
 }
 
-/// A script beside what it needs, where it looks for it.
+/// Copies a script into `dir`, so that Node.js finds the `node_modules` there. Returns the new
+/// path.
 fn beside(dir: &Path, scripts: &str, name: &str) -> PathBuf {
     let script = dir.join(name);
     put(&Path::new(scripts).join(name), &script);
     script
 }
 
-/// The directory in which `install` has installed what these files of `scripts` say; done once for each
-/// version of them, whoever comes first.
+/// Runs `install` in a directory that holds copies of `files` from `scripts`, and returns that
+/// directory. The result is cached by the hash of the files; a file lock serializes concurrent
+/// callers.
 fn installed(name: &str, scripts: &str, files: &[&str], install: impl FnOnce(&Path)) -> PathBuf {
     let mut hash = blake3::Hasher::new();
     for file in files {
-        hash.update(&fs::read(Path::new(scripts).join(file)).expect("what is needed is written"));
+        hash.update(
+            &fs::read(Path::new(scripts).join(file)).expect("the dependency file is readable"),
+        );
     }
     let all = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/drivers");
     fs::create_dir_all(&all).expect("a directory");
@@ -120,21 +126,21 @@ fn installed(name: &str, scripts: &str, files: &[&str], install: impl FnOnce(&Pa
     let dir = all.join(format!("{name}-{}", &hash.finalize().to_hex()[..16]));
     let done = dir.join("installed");
     if !done.exists() {
-        // What an attempt that was cut short has left.
+        // Remove the leftovers of an interrupted installation.
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir(&dir).expect("a directory");
         for file in files {
             put(&Path::new(scripts).join(file), &dir.join(file));
         }
         install(&dir);
-        File::create(done).expect("marked as done");
+        File::create(done).expect("the marker file is created");
     }
     dir
 }
 
-/// Copies a file, at once as a whole: others may be using the one that is there.
+/// Copies a file atomically, because other tests may be reading the destination.
 fn put(from: &Path, to: &Path) {
-    // Other processes do the same, and other tests of this one.
+    // The temporary name must be unique across processes and threads.
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
     let part = to.with_extension(format!("{}-{count}.part", std::process::id()));
@@ -146,7 +152,7 @@ fn run(command: &mut Command) {
     let name = command.get_program().to_string_lossy().into_owned();
     let output = command.output().unwrap_or_else(|error| {
         panic!(
-            "`{name}` does not run ({error}): these tests need node with npm, and python3 with venv \
+            "cannot run `{name}` ({error}): these tests need node with npm, and python3 with venv \
              (apt-get install nodejs npm python3-venv)"
         )
     });
@@ -158,11 +164,11 @@ fn run(command: &mut Command) {
 mod tests {
     use super::*;
 
-    /// Also how to have them installed before tests run where no registry can be reached.
+    /// Running this test also fills the cache, so that later tests need no registry.
     #[test]
     #[ignore = "needs npm and pip; run by tests/system.sh"]
-    fn drivers_are_installed_once_and_their_scripts_can_be_run() {
-        // Read and compiled, and nothing written: where a compiled file would go is not ours to say.
+    fn drivers_are_cached_and_scripts_compile() {
+        // Check the syntax without writing a `.pyc` file into the source tree.
         let compiles = ["-c", "import sys; p = sys.argv[1]; compile(open(p).read(), p, 'exec')"];
         for (language, name, question) in [
             (Language::JavaScript, "javascript.mjs", ["--check"].as_slice()),

@@ -1,4 +1,5 @@
-//! A laboratory: namespaces, the wire between them, and nodes in them.
+//! The test environment: network namespaces, a virtual network between them, and the nodes that run
+//! in them.
 
 use std::fs;
 use std::io::Write;
@@ -17,15 +18,17 @@ use crate::node::Node;
 use crate::view::View;
 use crate::wait::eventually;
 
-/// How long a cluster may take to come to rest on a machine that is busy with other tests.
+/// The timeout for a cluster to converge, sized for a machine that is busy with other tests.
 const SETTLE: Duration = Duration::from_secs(40);
 
-/// Where nodes run. Everything in it is gone when it is dropped.
+/// An environment in which nodes run. Dropping it removes its namespaces and files.
+///
+/// Hosts are numbered from 1.
 #[derive(Debug)]
 pub struct Lab {
     dir: TempDir,
     hosts: Vec<Arc<Namespace>>,
-    /// The namespace of the bridges, if there is a wire.
+    /// The namespace that holds the bridges. `None` for a single-host lab.
     wire: Option<Namespace>,
     _limit: Limit,
 }
@@ -38,30 +41,30 @@ impl Lab {
         Self::of(vec![Arc::new(Namespace::current())], None)
     }
 
-    /// One host with a loopback interface: its nodes differ by port and directory.
+    /// Creates one isolated host with only a loopback interface. Its nodes differ by port and
+    /// directory.
     ///
     /// # Panics
-    /// If namespaces cannot be made.
+    /// If namespaces cannot be created.
     #[must_use]
     pub fn loopback() -> Self {
         Self::of(vec![Arc::new(Namespace::new())], None)
     }
 
-    /// So many hosts on one wire, 10.77.0.1 and up.
+    /// Creates `count` hosts on one bridged network, with addresses from 10.77.0.1 upwards.
     ///
     /// # Panics
-    /// If namespaces cannot be made.
+    /// If namespaces cannot be created.
     #[must_use]
     pub fn wired(count: usize) -> Self {
         Self::wired_after(count, |_| {})
     }
 
-    /// As [`Lab::wired`], each host with another interface before that of the wire: it has the address
-    /// 10.0.2.15 on every host and leads to nobody, as with virtual machines whose first network is
-    /// translated.
+    /// Like [`Lab::wired`], but the first interface of every host has the same unroutable address,
+    /// 10.0.2.15. This imitates virtual machines whose first network uses NAT.
     ///
     /// # Panics
-    /// If namespaces cannot be made.
+    /// If namespaces cannot be created.
     #[must_use]
     pub fn wired_and_translated(count: usize) -> Self {
         Self::wired_after(count, |host| {
@@ -72,7 +75,7 @@ impl Lab {
         })
     }
 
-    /// `prepare` is done to each host before it is wired.
+    /// Calls `prepare` on each host before connecting it to the bridge.
     fn wired_after(count: usize, prepare: impl Fn(&Namespace)) -> Self {
         let wire = Namespace::new();
         for bridge in ["br0", "br1"] {
@@ -99,20 +102,20 @@ impl Lab {
         Self { dir, hosts, wire, _limit }
     }
 
-    /// So many nodes `n1`, `n2` … without a configuration file: on the loopback address of the one
-    /// host, or one on each host of the wire.
+    /// Defines `count` nodes named `n1`, `n2`, … without a configuration file: all on the loopback
+    /// address in a single-host lab, otherwise one per host. Does not start them.
     #[must_use]
     pub fn nodes(&self, count: usize) -> Vec<Node> {
         (1..=count).map(|number| self.node(number)).collect()
     }
 
-    /// The node `n<number>`; on a wire it lives on host `number`, counted from 1.
+    /// Defines the node `n<number>`. In a bridged lab it runs on host `number`.
     #[must_use]
     pub fn node(&self, number: usize) -> Node {
         self.named(&format!("n{number}"), number)
     }
 
-    /// A node of any name, on host `number` of a wire, counted from 1.
+    /// Defines a node called `name`. In a bridged lab it runs on host `number`.
     #[must_use]
     pub fn named(&self, name: &str, number: usize) -> Node {
         let (space, mut flags) = match self.wire {
@@ -128,15 +131,15 @@ impl Lab {
         Node::new(name, self.dir.path(), space.clone(), flags)
     }
 
-    /// A file in the scratch directory; its path as a flag's value.
+    /// Writes a file in the scratch directory and returns its path as a string, for use in a flag.
     ///
     /// # Panics
-    /// If it cannot be written.
+    /// If the file cannot be written.
     #[must_use]
     pub fn file(&self, name: &str, content: &str) -> String {
         let path = self.path(name);
         fs::write(&path, content).expect("a file");
-        path.to_str().expect("a path of ours is text").to_owned()
+        path.to_str().expect("a UTF-8 path").to_owned()
     }
 
     /// A path in the scratch directory.
@@ -145,57 +148,58 @@ impl Lab {
         self.dir.path().join(name)
     }
 
-    /// The database JSON that makes every joining server dynamic.
+    /// Writes a database configuration that makes every joining server dynamic, and returns its
+    /// path.
     #[must_use]
     pub fn dynamic(&self) -> String {
         self.file("dynamic.json", r#"{ "newNodeStrategy": "dynamic" }"#)
     }
 
-    /// Cuts the wire: the hosts of `side` (counted from 1) talk to each other, and all others do.
+    /// Partitions the network: the hosts in `side` reach only each other.
     ///
     /// # Panics
-    /// Without a wire.
+    /// If the lab is not bridged.
     pub fn cut(&self, side: &[usize]) {
-        let wire = self.wire.as_ref().expect("a wire");
+        let wire = self.wire.as_ref().expect("a bridged lab");
         for number in side {
             wire.ip(&["link", "set", &format!("v{}", number - 1), "master", "br1"]);
         }
     }
 
-    /// Runs `ip` with these arguments on a host, the first being 1.
+    /// Runs `ip` with the whitespace-separated `args` on host `number`.
     ///
     /// # Panics
-    /// If it fails.
+    /// If the command fails.
     pub fn ip(&self, number: usize, args: &str) {
         let args: Vec<&str> = args.split_whitespace().collect();
         self.space(number).ip(&args);
     }
 
-    /// Takes a host (counted from 1) off the wire altogether.
+    /// Disconnects host `number` from all other hosts.
     ///
     /// # Panics
-    /// Without a wire.
+    /// If the lab is not bridged.
     pub fn unplug(&self, number: usize) {
-        let wire = self.wire.as_ref().expect("a wire");
+        let wire = self.wire.as_ref().expect("a bridged lab");
         wire.ip(&["link", "set", &format!("v{}", number - 1), "nomaster"]);
     }
 
-    /// Joins all hosts to one wire again.
+    /// Reconnects all hosts.
     ///
     /// # Panics
-    /// Without a wire.
+    /// If the lab is not bridged.
     pub fn heal(&self) {
-        let wire = self.wire.as_ref().expect("a wire");
+        let wire = self.wire.as_ref().expect("a bridged lab");
         for number in 0..self.hosts.len() {
             wire.ip(&["link", "set", &format!("v{number}"), "master", "br0"]);
         }
     }
 
-    /// Sends what is no Quorate from host `number` (counted from 1): datagrams to the multicast
-    /// group, bytes to each of these addresses.
+    /// Sends invalid traffic from host `number`: datagrams to the multicast group, and TCP data to
+    /// each of `addresses`.
     ///
     /// # Panics
-    /// If nothing can be sent.
+    /// If a datagram cannot be sent or a connection cannot be opened.
     pub fn throw_garbage(&self, number: usize, addresses: &[String]) {
         self.hosts[number - 1].inside(|| {
             let socket = UdpSocket::bind("0.0.0.0:0").expect("a socket");
@@ -209,7 +213,7 @@ impl Lab {
             for address in addresses {
                 for junk in [b"GET / HTTP/1.1\r\n\r\n".to_vec(), vec![0xff; 100_000]] {
                     let mut stream = TcpStream::connect(address).expect("connected");
-                    // It may hang up at any byte.
+                    // The node may close the connection at any point.
                     let _ = stream.write_all(&junk);
                 }
             }
@@ -220,18 +224,18 @@ impl Lab {
         if self.wire.is_some() { &self.hosts[number - 1] } else { &self.hosts[0] }
     }
 
-    /// Runs `work` on a thread that is on a host, the first being 1.
+    /// Runs `work` on a thread in the network namespace of host `number`.
     ///
     /// # Panics
-    /// If `work` does.
+    /// If `work` panics.
     pub fn inside<T: Send>(&self, number: usize, work: impl FnOnce() -> T + Send) -> T {
         self.space(number).inside(work)
     }
 
-    /// Runs `work` on a host, on a runtime of its own, as an application there would.
+    /// Runs `work` on a new Tokio runtime on host `number`.
     ///
     /// # Panics
-    /// If `work` does.
+    /// If `work` panics.
     pub fn run_async<T: Send>(&self, number: usize, work: impl AsyncFnOnce() -> T + Send) -> T {
         self.inside(number, || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -239,21 +243,22 @@ impl Lab {
         })
     }
 
-    /// Runs `quorate` with these arguments where `node` runs, to its end.
+    /// Runs `quorate` with `args` on host `number`. Returns the exit code and the output: standard
+    /// output followed by standard error.
     ///
     /// # Panics
-    /// If it cannot be run.
+    /// If the process cannot be started.
     #[must_use]
     pub fn run(&self, number: usize, args: &[&str]) -> (i32, String) {
         let (code, said, errors) = self.run_with(number, args, &[], "");
         (code, said + &errors)
     }
 
-    /// As [`Lab::run`], with these variables in its environment and this on its standard input; the
-    /// exit code, and what it wrote on standard output and standard error.
+    /// Like [`Lab::run`], with extra environment `variables` and `input` on standard input. Returns
+    /// the exit code, standard output and standard error.
     ///
     /// # Panics
-    /// If it cannot be run.
+    /// If the process cannot be started.
     #[must_use]
     pub fn run_with(
         &self,
@@ -266,35 +271,34 @@ impl Lab {
         command.args(args).envs(variables.iter().copied());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("quorate runs");
-        // It may end without having read it.
+        // The process may exit without reading its input.
         let _ = child.stdin.take().expect("a pipe").write_all(input.as_bytes());
-        let Output { status, stdout, stderr } = child.wait_with_output().expect("it ends");
+        let Output { status, stdout, stderr } =
+            child.wait_with_output().expect("the process exits");
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         (status.code().unwrap_or(-1), text(&stdout), text(&stderr))
     }
 
-    /// Runs a program with these arguments where node `number` runs, to its end; its exit code, and
-    /// what it wrote.
+    /// Like [`Lab::run`], for any program.
     ///
     /// # Panics
-    /// If it cannot be run.
+    /// If the process cannot be started.
     #[must_use]
     pub fn run_program(&self, number: usize, program: &Path, args: &[&str]) -> (i32, String) {
         let output = self.space(number).command(program).args(args).stdin(Stdio::null()).output();
-        let Output { status, stdout, stderr } = output.expect("it runs");
+        let Output { status, stdout, stderr } = output.expect("the program starts");
         let said = [stdout, stderr].concat();
         (status.code().unwrap_or(-1), String::from_utf8_lossy(&said).into_owned())
     }
 
-    /// A program, to be started on a host, the first being 1, under the process id that it is given at its
-    /// start.
+    /// Builds a command that runs `program` on host `number`. The spawned child's process id is
+    /// that of the program itself, so signals reach it.
     #[must_use]
     pub fn command_of(&self, number: usize, program: &Path) -> Command {
         self.space(number).command(program)
     }
 
-    /// `quorate` with these arguments, to be started on a host, the first being 1, under the process id that
-    /// it is given at its start.
+    /// Like [`Lab::command_of`], for `quorate` with `args`.
     #[must_use]
     pub fn command(&self, number: usize, args: &[&str]) -> Command {
         let mut command = self.space(number).command(quorate());
@@ -302,22 +306,22 @@ impl Lab {
         command
     }
 
-    /// Waits until these nodes, and only they, are one cluster at rest: all `ONLINE`, all voting,
-    /// one coordinator, one version. The view of the first.
+    /// Waits until exactly these nodes form one converged cluster (see [`at_rest`]). Returns the
+    /// status of the first node.
     ///
     /// # Panics
-    /// If they are not in time.
+    /// On timeout.
     #[track_caller]
     pub fn one_cluster<'a>(&self, nodes: impl IntoIterator<Item = &'a Node>) -> View {
         let nodes: Vec<&Node> = nodes.into_iter().collect();
         let names: Vec<&str> = nodes.iter().map(|n| n.name.as_str()).collect();
-        eventually(&format!("{names:?} are one cluster"), SETTLE, || at_rest(&nodes))
+        eventually(&format!("{names:?} form one cluster"), SETTLE, || at_rest(&nodes))
     }
 
-    /// Waits until what `node` says satisfies `test`.
+    /// Waits until the status of `node` satisfies `test`, and returns that status.
     ///
     /// # Panics
-    /// If it does not in time.
+    /// On timeout.
     #[track_caller]
     pub fn until(&self, node: &Node, what: &str, test: impl Fn(&View) -> bool) -> View {
         eventually(&format!("{}: {what}", node.name), SETTLE, || {
@@ -327,13 +331,15 @@ impl Lab {
     }
 }
 
-/// Whether these nodes, and only they, are one cluster at rest; the view of the first.
+/// Checks that exactly these nodes form one converged cluster: all are `ONLINE`, all masters vote,
+/// no membership change is in progress, and all agree on the coordinator and the configuration
+/// version. Returns the status of the first node.
 ///
 /// # Errors
-/// What one of them sees instead, or why it does not answer.
+/// The status of a node that has not converged, or the error from querying it.
 ///
 /// # Panics
-/// Without nodes.
+/// If `nodes` is empty.
 pub fn at_rest(nodes: &[&Node]) -> Result<View, String> {
     let views = nodes.iter().map(|n| n.view()).collect::<Result<Vec<View>, String>>()?;
     let first = &views[0];
@@ -357,7 +363,8 @@ pub fn at_rest(nodes: &[&Node]) -> Result<View, String> {
     Ok(first.clone())
 }
 
-/// A `hazelcast.xml` with multicast, this group and password, and more `<network>` elements.
+/// Returns a `hazelcast.xml` with multicast discovery, the given group and password, and `network`
+/// as extra children of `<network>`.
 #[must_use]
 pub fn hazelcast(group: &str, password: &str, network: &str) -> String {
     format!(

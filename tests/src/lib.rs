@@ -1,4 +1,4 @@
-//! Tests that need real processes: a laboratory of network namespaces, and nodes that run in it.
+//! The harness for tests that run real `quorate` processes.
 //!
 //! ```no_run
 //! use quorate_tests::Lab;
@@ -6,14 +6,14 @@
 //! let lab = Lab::loopback();
 //! let mut nodes = lab.nodes(3);
 //! nodes.iter_mut().for_each(|n| n.start());
-//! lab.one_cluster(&nodes);
+//! lab.await_cluster(&nodes);
 //! nodes[2].kill();
 //! ```
 //!
 //! Except with [`Lab::unprivileged`], nodes run in isolated network namespaces. That requires root
 //! and iproute2; without them a test fails instead of being skipped. Dropping a lab stops its
 //! processes and removes its namespaces, and the next run cleans up after a killed test. A test
-//! that hangs aborts its process after 15 minutes and reports the condition it was waiting for.
+//! that hangs aborts its process after 15 minutes and reports its child processes and logs.
 
 pub mod binary;
 mod door;

@@ -1,4 +1,4 @@
-//! A limit to how long a test lasts. One that hangs holds up all that come after it, and says nothing.
+//! A time limit for tests. Without it, a hung test would block the run and report nothing.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -9,28 +9,29 @@ use std::{fs, thread};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// What no test comes near, also on a slow machine that is busy with others; `TEST_MINUTES` gives more to one that
-/// is told to go on for longer.
+/// The default time limit, far above any test's run time on a slow, busy machine. `TEST_MINUTES`
+/// overrides it for longer runs.
 const LONGEST: Duration = Duration::from_secs(15 * 60);
-/// Of each log the last lines tell most.
+/// The number of trailing lines of each log in the report.
 const LINES_MAX: usize = 40;
 
-/// While it lives, a test may last so long and no longer. Then all processes that were started here are ended
-/// and this one as well, for nothing else ends a thread; who was waited for is told.
+/// Enforces a time limit on a test until dropped. On expiry it prints the test's name, the child
+/// processes and the log tails, kills all children, and exits the test process, because a single
+/// thread cannot be killed.
 #[derive(Debug)]
 pub struct Limit {
-    /// Nothing is ever sent: that it is dropped says that the test is over.
+    /// Never used to send. Dropping it tells the watchdog thread that the test has finished.
     _over: Sender<()>,
 }
 
 impl Limit {
-    /// For the test that runs on this thread.
+    /// Starts a watchdog for the test on the current thread.
     #[must_use]
     pub fn new() -> Self {
         Self::of(longest(), None, end)
     }
 
-    /// The same, with the logs in this directory.
+    /// Like [`Limit::new`], and includes the `*.log` files of `dir` in the report.
     pub(crate) fn with_logs(dir: &Path) -> Self {
         Self::of(longest(), Some(dir.to_owned()), end)
     }
@@ -44,7 +45,7 @@ impl Limit {
         let (over, ended) = channel();
         thread::spawn(move || {
             if ended.recv_timeout(longest) == Err(RecvTimeoutError::Timeout) {
-                let mut report = format!("\ntest {test} has not ended after {longest:?}\n");
+                let mut report = format!("\ntest {test} timed out after {longest:?}\n");
                 let children = children();
                 for (pid, command) in &children {
                     let _ = writeln!(report, "  process {pid} runs: {command}");
@@ -66,7 +67,7 @@ fn end(report: &str, children: &[(i32, String)]) {
     for pid in children.iter().filter_map(|(pid, _)| Pid::from_raw(*pid)) {
         let _ = kill_process(pid, Signal::KILL);
     }
-    // Past the capture of what tests print: nobody would be there to show it.
+    // Bypass the test runner's output capture: captured output is lost on exit.
     let _ = std::io::stderr().write_all(report.as_bytes());
     std::process::exit(101);
 }
@@ -77,14 +78,14 @@ impl Default for Limit {
     }
 }
 
-/// The processes that this one has started and that still run: their ids and command lines.
+/// Returns the ids and command lines of this process's children.
 fn children() -> Vec<(i32, String)> {
     let own = std::process::id().to_string();
     let Ok(all) = fs::read_dir("/proc") else { return Vec::new() };
     let child = |entry: fs::DirEntry| {
         let pid: i32 = entry.file_name().to_str()?.parse().ok()?;
         let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
-        // PID (NAME) STATE PARENT: a name may hold anything.
+        // The format is `PID (NAME) STATE PARENT`, and NAME may contain spaces and parentheses.
         let parent = stat.rsplit_once(')')?.1.split_whitespace().nth(1)?;
         let command = fs::read(entry.path().join("cmdline")).ok()?;
         let command = String::from_utf8_lossy(&command).replace('\0', " ");
@@ -100,7 +101,7 @@ fn ends_of_logs(dir: &Path) -> Vec<String> {
         let text = fs::read_to_string(&path).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         let last = lines[lines.len().saturating_sub(LINES_MAX)..].join("\n");
-        format!("---- the end of {} ----\n{last}\n", path.display())
+        format!("---- tail of {} ----\n{last}\n", path.display())
     };
     logs.map(end).collect()
 }
@@ -112,26 +113,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_test_that_hangs_is_named_with_what_it_waits_for_and_one_that_ends_is_not() {
+    fn watchdog_reports_a_hung_test_but_not_a_finished_one() {
         let dir = tempfile::tempdir().expect("a directory");
-        fs::write(dir.path().join("n1.log"), "what n1 said last\n").expect("a file");
+        fs::write(dir.path().join("n1.log"), "last line of n1\n").expect("a file");
         let (told, report) = channel();
-        // Other tests of this process have children too, which are to go on.
+        // Capture the report instead of killing children: other tests in this process have some
+        // too.
         let limit = |told: Sender<String>, longest| {
             Limit::of(longest, Some(dir.path().to_owned()), move |report, _| {
                 let _ = told.send(report.to_owned());
             })
         };
-        let mut sleeper = Command::new("sleep").arg("1000").spawn().expect("it runs");
+        let mut sleeper = Command::new("sleep").arg("1000").spawn().expect("sleep starts");
         drop(limit(told.clone(), Duration::from_secs(30)));
         let limit = limit(told, Duration::from_millis(20));
         let report: String = report.recv().expect("a report");
         drop(limit);
-        let name = "a_test_that_hangs_is_named_with_what_it_waits_for_and_one_that_ends_is_not";
-        for part in [name, "20ms", "runs: sleep 1000", "what n1 said last"] {
+        let name = "watchdog_reports_a_hung_test_but_not_a_finished_one";
+        for part in [name, "20ms", "runs: sleep 1000", "last line of n1"] {
             assert!(report.contains(part), "{part}: {report}");
         }
-        sleeper.kill().expect("it runs");
-        sleeper.wait().expect("it is ended");
+        sleeper.kill().expect("sleep is killed");
+        sleeper.wait().expect("sleep exits");
     }
 }

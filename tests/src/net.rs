@@ -1,4 +1,4 @@
-//! Network namespaces, made with iproute2 and removed when dropped.
+//! Network namespaces, created with iproute2 and removed when dropped.
 
 use std::fs::File;
 use std::net::{TcpStream, UdpSocket};
@@ -7,10 +7,10 @@ use std::process::Command;
 use std::sync::Once;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// How the namespaces of these tests begin: `qrt-PID-N`.
+/// Namespaces are named `qrt-PID-N`.
 const PREFIX: &str = "qrt-";
 
-/// One namespace of its own: nothing in it, nothing leaves it.
+/// A network namespace.
 #[derive(Debug)]
 pub(crate) struct Namespace {
     pub(crate) name: String,
@@ -24,7 +24,7 @@ impl Namespace {
         Self { name: String::new(), isolated: false }
     }
 
-    /// With nothing but a loopback interface.
+    /// Creates an isolated namespace with only a loopback interface.
     pub(crate) fn new() -> Self {
         static SWEEP: Once = Once::new();
         static NEXT: AtomicU32 = AtomicU32::new(0);
@@ -37,7 +37,7 @@ impl Namespace {
         space
     }
 
-    /// `ip` inside of it.
+    /// Runs `ip` in this namespace.
     pub(crate) fn ip(&self, args: &[&str]) {
         assert!(self.isolated, "tests must not reconfigure the host network");
         let mut all = vec!["-n", self.name.as_str()];
@@ -45,7 +45,8 @@ impl Namespace {
         ip(&all);
     }
 
-    /// A command that will run inside of it, under the process id it is given at its start.
+    /// Builds a command that runs `program` in this namespace. `ip netns exec` replaces itself with
+    /// the program, so the child's process id is the program's.
     pub(crate) fn command(&self, program: &Path) -> Command {
         if !self.isolated {
             return Command::new(program);
@@ -55,7 +56,7 @@ impl Namespace {
         command
     }
 
-    /// Runs `work` on a thread that is inside of it.
+    /// Runs `work` on a thread in this namespace.
     pub(crate) fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         if !self.isolated {
             return work();
@@ -71,7 +72,7 @@ impl Namespace {
                 .expect("entering a namespace needs root");
                 work()
             });
-            thread.join().expect("the work inside does not panic")
+            thread.join().expect("the closure does not panic")
         })
     }
 }
@@ -95,21 +96,21 @@ pub(crate) fn free_port() -> u16 {
     (12_000..20_000).find(reserve).expect("a free loopback port")
 }
 
-/// Runs `ip` and insists that it succeeds.
+/// Runs `ip` and panics if it fails.
 fn ip(args: &[&str]) {
     let output = Command::new("ip").args(args).output().unwrap_or_else(|error| {
-        panic!("`ip` does not run ({error}): these tests need iproute2 (apt-get install iproute2)")
+        panic!("cannot run `ip` ({error}): these tests need iproute2 (apt-get install iproute2)")
     });
     let said = String::from_utf8_lossy(&output.stderr);
     let args = args.join(" ");
     assert!(
         output.status.success(),
-        "`ip {args}` failed: {said}\nthese tests make network namespaces: run them as root, in a \
-         container with CAP_SYS_ADMIN and CAP_NET_ADMIN"
+        "`ip {args}` failed: {said}\nthese tests create network namespaces: run them as root (in \
+         a container, with CAP_SYS_ADMIN and CAP_NET_ADMIN)"
     );
 }
 
-/// Removes the namespaces of test processes that are gone, and ends what still runs in them.
+/// Removes namespaces left by test processes that no longer exist, and kills the processes in them.
 fn sweep() {
     let Ok(list) = Command::new("ip").args(["netns", "list"]).output() else { return };
     for line in String::from_utf8_lossy(&list.stdout).lines() {

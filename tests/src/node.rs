@@ -1,4 +1,4 @@
-//! One real node: a process that can be started, killed, frozen and asked.
+//! A `quorate start` process that tests can start, kill, freeze and query.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
@@ -16,19 +16,19 @@ use crate::net::Namespace;
 use crate::view::View;
 use crate::wait::eventually;
 
-/// How long anything that one process does by itself may take on a busy machine.
+/// The timeout for process exit and event streams, sized for a busy machine.
 const LONG: Duration = Duration::from_secs(30);
 
-/// A node with a data directory of its own. Dropping it kills the process.
+/// A node with its own data directory. Dropping it kills the process.
 #[derive(Debug)]
 pub struct Node {
-    /// Its `--name`.
+    /// The value of `--name`.
     pub name: String,
-    /// Its `--data`.
+    /// The value of `--data`.
     pub data: PathBuf,
     /// All other flags of `quorate start`.
     pub flags: Vec<String>,
-    /// Where it has its temporary files, if not where the system has them.
+    /// The value of `SQLITE_TMPDIR`, if set.
     pub temp: Option<PathBuf>,
     /// A command that prepares the environment and then executes its arguments, such as `env A=b`.
     pub launcher: Vec<String>,
@@ -58,33 +58,33 @@ impl Node {
         self
     }
 
-    /// Starts the process, and does not wait for anything.
+    /// Starts the process without waiting for it to be ready.
     ///
     /// # Panics
-    /// If it runs already or cannot be started.
+    /// If the node is already running or cannot be started.
     pub fn start(&mut self) {
         self.start_with(&[]);
     }
 
-    /// As [`Node::start`], with more flags for this one time.
+    /// Like [`Node::start`], with extra flags for this run only.
     ///
     /// # Panics
-    /// If it runs already or cannot be started.
+    /// If the node is already running or cannot be started.
     pub fn start_with(&mut self, more: &[&str]) {
         let log = OpenOptions::new().create(true).append(true).open(&self.log).expect("a log file");
         self.spawn(log, more);
     }
 
-    /// As [`Node::start`], with another file for all that it prints.
+    /// Like [`Node::start`], but redirects all output to `log`.
     ///
     /// # Panics
-    /// If it runs already or cannot be started.
+    /// If the node is already running or cannot be started.
     pub fn start_printing_to(&mut self, log: File) {
         self.spawn(log, &[]);
     }
 
     fn spawn(&mut self, log: File, more: &[&str]) {
-        assert!(self.child.is_none(), "{} runs already", self.name);
+        assert!(self.child.is_none(), "{} is already running", self.name);
         let mut words = self.launcher.iter().map(Path::new).chain([quorate()]);
         let mut command = self.space.command(words.next().expect("a program"));
         command.args(words);
@@ -97,107 +97,109 @@ impl Node {
     }
 
     fn pid(&self) -> Pid {
-        let child = self.child.as_ref().expect("the node runs");
+        let child = self.child.as_ref().expect("the node is running");
         Pid::from_raw(i32::try_from(child.id()).expect("a process id")).expect("a process id")
     }
 
     /// The process id.
     ///
     /// # Panics
-    /// If it does not run.
+    /// If the node is not running.
     #[must_use]
     pub fn id(&self) -> u32 {
-        self.child.as_ref().expect("the node runs").id()
+        self.child.as_ref().expect("the node is running").id()
     }
 
-    /// `kill -9`, and waits for the end of the process.
+    /// Sends `SIGKILL` and waits for the process to exit.
     ///
     /// # Panics
-    /// If it does not run.
+    /// If the node is not running.
     pub fn kill(&mut self) {
-        let mut child = self.child.take().expect("the node runs");
+        let mut child = self.child.take().expect("the node is running");
         child.kill().expect("kill");
         child.wait().expect("wait");
     }
 
-    /// Stops the process from running at all (`SIGSTOP`): silence, with all connections open.
+    /// Sends `SIGSTOP`. The node stops responding, but its connections stay open.
     ///
     /// # Panics
-    /// If it does not run.
+    /// If the node is not running.
     pub fn freeze(&self) {
         kill_process(self.pid(), Signal::STOP).expect("freeze");
     }
 
-    /// Lets a frozen process go on.
+    /// Resumes a frozen process with `SIGCONT`.
     ///
     /// # Panics
-    /// If it does not run.
+    /// If the node is not running.
     pub fn thaw(&self) {
         kill_process(self.pid(), Signal::CONT).expect("thaw");
     }
 
-    /// Sends `SIGHUP`, as a terminal that is closed and `systemctl reload` do.
+    /// Sends `SIGHUP`, as closing a terminal or `systemctl reload` does.
     ///
     /// # Panics
-    /// If it does not run.
+    /// If the node is not running.
     pub fn hang_up(&self) {
-        kill_process(self.pid(), Signal::HUP).expect("hang up");
+        kill_process(self.pid(), Signal::HUP).expect("SIGHUP is sent");
     }
 
-    /// Sends `SIGTERM` and does not wait.
+    /// Sends `SIGTERM` without waiting.
     ///
     /// # Panics
-    /// If it does not run.
+    /// If the node is not running.
     pub fn terminate(&self) {
         kill_process(self.pid(), Signal::TERM).expect("terminate");
     }
 
-    /// `SIGTERM`, and the exit code once the process has ended.
+    /// Sends `SIGTERM`, waits for the process to exit, and returns its exit code.
     ///
     /// # Panics
-    /// If it does not end in time.
+    /// On timeout.
     pub fn stop(&mut self) -> i32 {
         self.terminate();
         self.exit_code()
     }
 
-    /// Waits until the process has ended by itself; its exit code.
+    /// Waits for the process to exit and returns its exit code.
     ///
     /// # Panics
-    /// If it does not end in time, or was ended by a signal.
+    /// On timeout, or if a signal killed the process.
     #[track_caller]
     pub fn exit_code(&mut self) -> i32 {
-        let status: ExitStatus = eventually("the process ends", LONG, || {
-            let child = self.child.as_mut().expect("the node runs");
-            child.try_wait().expect("wait").ok_or_else(|| "it still runs".to_owned())
+        let status: ExitStatus = eventually("the process exits", LONG, || {
+            let child = self.child.as_mut().expect("the node is running");
+            child.try_wait().expect("wait").ok_or_else(|| "still running".to_owned())
         });
         self.child = None;
-        status.code().unwrap_or_else(|| panic!("{} ended by {status}:\n{}", self.name, self.log()))
+        status
+            .code()
+            .unwrap_or_else(|| panic!("{} was killed ({status}):\n{}", self.name, self.log()))
     }
 
-    /// Whether the process runs.
+    /// Whether the process is running.
     pub fn is_running(&mut self) -> bool {
         self.child.as_mut().is_some_and(|c| matches!(c.try_wait(), Ok(None)))
     }
 
-    /// All it has printed since it was first started.
+    /// The node's output, across all of its restarts.
     #[must_use]
     pub fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// What `/status` says.
+    /// Fetches and parses `/status`.
     ///
     /// # Errors
-    /// Why it says nothing.
+    /// If the request fails or the response cannot be parsed.
     pub fn view(&self) -> Result<View, String> {
         serde_json::from_value(self.get("/status")?.1).map_err(|e| format!("{}: {e}", self.name))
     }
 
-    /// What HTTP answers at `path`: code and JSON.
+    /// Sends `GET path` with the admin token. Returns the status code and the JSON body.
     ///
     /// # Errors
-    /// Why it does not answer.
+    /// If the request fails.
     pub fn get(&self, path: &str) -> Result<(u16, Value), String> {
         let url = format!("http://{}{path}", self.http()?);
         let token = fs::read_to_string(self.data.join("admin.token")).unwrap_or_default();
@@ -207,10 +209,11 @@ impl Node {
         Ok((code, json))
     }
 
-    /// Reads the first `count` server-sent events of `/events`, each as (id, data). After the first it does `begun`.
+    /// Reads the first `count` server-sent events from `/events` as (id, data) pairs. Calls `begun`
+    /// after the first event.
     ///
     /// # Errors
-    /// Why they do not come.
+    /// If the stream fails or ends early.
     pub fn events(
         &self,
         count: usize,
@@ -220,19 +223,20 @@ impl Node {
         self.space.inside(|| listen(&url, count, begun)).map_err(|e| self.failed(&e))
     }
 
-    /// Sends bytes to the HTTP port and reads what comes back, to its end or for `limit`.
+    /// Sends raw bytes to the HTTP port and reads until the connection closes or is idle for
+    /// `limit`.
     ///
     /// # Errors
-    /// Why nothing can be sent.
+    /// If the connection cannot be opened.
     pub fn exchange(&self, request: &[u8], limit: Duration) -> Result<String, String> {
         let address = self.http()?;
         self.space.inside(|| converse(&address, request, limit)).map_err(|e| self.failed(&e))
     }
 
-    /// Opens connections to the HTTP port, sends `request` on each, and keeps them.
+    /// Opens `count` connections to the HTTP port, sends `request` on each, and returns them open.
     ///
     /// # Errors
-    /// Why one cannot be opened.
+    /// If a connection cannot be opened or written to.
     pub fn connections(&self, count: usize, request: &[u8]) -> Result<Vec<TcpStream>, String> {
         let address = self.http()?;
         let open = || {
@@ -244,18 +248,18 @@ impl Node {
         self.space.inside(open).map_err(|e| self.failed(&e.to_string()))
     }
 
-    /// Where it serves clients: IP:PORT.
+    /// The `IP:PORT` of the native client protocol.
     ///
     /// # Errors
-    /// Why that is not known.
+    /// If the running process has not published the address in `node.json`.
     pub fn client(&self) -> Result<String, String> {
         self.listens("client")
     }
 
-    /// Where it serves HTTP: IP:PORT.
+    /// The `IP:PORT` of the HTTP API.
     ///
     /// # Errors
-    /// Why that is not known.
+    /// If the running process has not published the address in `node.json`.
     pub fn http(&self) -> Result<String, String> {
         self.listens("http")
     }
@@ -266,9 +270,12 @@ impl Node {
         let json: Value = serde_json::from_str(&text).map_err(|e| self.failed(&e.to_string()))?;
         let pid = self.child.as_ref().map(Child::id).map(u64::from);
         if json["pid"].as_u64() != pid {
-            return Err(self.failed("node.json is of an earlier start"));
+            return Err(self.failed("node.json was written by an earlier process"));
         }
-        json[what].as_str().map(str::to_owned).ok_or_else(|| self.failed(&format!("no {what}")))
+        json[what]
+            .as_str()
+            .map(str::to_owned)
+            .ok_or_else(|| self.failed(&format!("node.json has no {what} address")))
     }
 
     fn failed(&self, what: &str) -> String {
@@ -308,7 +315,7 @@ fn fetch(url: &str, token: &str) -> Result<(u16, String), String> {
 fn converse(address: &str, request: &[u8], limit: Duration) -> Result<String, String> {
     let mut stream = TcpStream::connect(address).map_err(|e| e.to_string())?;
     stream.set_read_timeout(Some(limit)).map_err(|e| e.to_string())?;
-    // The other end may refuse before all is sent.
+    // The server may reject the request and close the connection before reading all of it.
     let _ = stream.write_all(request);
     let mut answer = Vec::new();
     let mut part = [0; 4096];

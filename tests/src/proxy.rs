@@ -12,25 +12,26 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::lab::Lab;
 use crate::wait::eventually;
 
-/// How long any one answer may take.
+/// The read timeout for a response.
 const ANSWER: Duration = Duration::from_secs(90);
 
-/// A `quorate proxy` on the first host, at a port that the system has chosen. Dropped, it is killed.
+/// A `quorate proxy` process on host 1, listening on an ephemeral port. Dropping it kills the
+/// process.
 #[derive(Debug)]
 pub struct Proxy {
     child: Child,
-    /// Kept open: whoever prints must not be hindered.
+    /// Kept open so that the proxy's writes to standard output do not fail.
     _said: BufReader<ChildStdout>,
-    /// Where it serves: IP:PORT.
+    /// The `IP:PORT` that the proxy listens on.
     pub address: String,
     log: PathBuf,
 }
 
 impl Proxy {
-    /// Starts one with these flags, and waits until it serves.
+    /// Starts a proxy with `flags` and waits until it is listening.
     ///
     /// # Panics
-    /// If it does not start.
+    /// If the proxy does not start.
     #[must_use]
     pub fn start(lab: &Lab, name: &str, flags: &[&str]) -> Self {
         let log = lab.path(&format!("{name}.log"));
@@ -47,16 +48,16 @@ impl Proxy {
         Self { child, _said: said, address, log }
     }
 
-    /// What it has written to its log.
+    /// The proxy's log output.
     #[must_use]
     pub fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Sends a request from a thread on the same host; see [`exchange`].
+    /// Sends a request to the proxy from its own host; see [`exchange`].
     ///
     /// # Errors
-    /// Why there is no answer.
+    /// If no response arrives.
     pub fn send(
         &self,
         lab: &Lab,
@@ -68,21 +69,21 @@ impl Proxy {
         lab.inside(1, || exchange(&self.address, method, path, authorization, body))
     }
 
-    /// Sends `SIGTERM` and does not wait.
+    /// Sends `SIGTERM` without waiting.
     ///
     /// # Panics
-    /// If it does not run.
+    /// If the proxy is not running.
     pub fn terminate(&self) {
         let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw).expect("an id");
         kill_process(pid, Signal::TERM).expect("signalled");
     }
 
-    /// The exit code once it has ended.
+    /// Waits for the process to exit and returns its exit code, or `None` if a signal killed it.
     ///
     /// # Panics
-    /// If it does not end in time.
+    /// On timeout.
     pub fn exit_code(&mut self) -> Option<i32> {
-        eventually("the proxy ends", Duration::from_secs(30), || {
+        eventually("the proxy exits", Duration::from_secs(30), || {
             match self.child.try_wait().map_err(|error| error.to_string())? {
                 Some(status) => Ok(status.code()),
                 None => Err(self.log()),
@@ -98,11 +99,11 @@ impl Drop for Proxy {
     }
 }
 
-/// Sends one request on a connection of its own, with this after `authorization:` unless it is empty;
-/// the status and the body. Nothing is sent again.
+/// Sends one HTTP request on a new connection, without retries. An empty `authorization` omits that
+/// header. Returns the status code and the body.
 ///
 /// # Errors
-/// Why there is no answer.
+/// If no response arrives.
 pub fn exchange(
     address: &str,
     method: &str,
@@ -123,13 +124,13 @@ pub fn exchange(
         body.len()
     );
     stream.write_all(head.as_bytes()).map_err(failed)?;
-    // Whoever refuses a long body may close before it has all of it.
+    // A server that rejects a large body may close the connection before reading all of it.
     let _ = stream.write_all(body.as_bytes());
     let mut answer = Vec::new();
     let read = stream.read_to_end(&mut answer);
     let answer = String::from_utf8_lossy(&answer).into_owned();
     let code = answer.split(' ').nth(1).and_then(|code| code.parse().ok());
-    let code = code.ok_or_else(|| format!("no answer: {read:?} {answer}"))?;
+    let code = code.ok_or_else(|| format!("no response: {read:?} {answer}"))?;
     let body = answer.split_once("\r\n\r\n").map_or("", |(_, body)| body);
     Ok((code, body.to_owned()))
 }

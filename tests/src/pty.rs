@@ -1,4 +1,4 @@
-//! A terminal, with a program in it: what it shows is read, and keys are typed.
+//! Runs a program in a pseudo-terminal, so that tests can type keys and read the screen.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
@@ -15,7 +15,7 @@ use rustix::termios::{Winsize, tcsetwinsize};
 
 use crate::wait::eventually;
 
-/// How long anything may take that is waited for.
+/// The timeout for every wait.
 const LONG: Duration = Duration::from_secs(60);
 
 /// A program in a terminal. Dropping it kills the program.
@@ -29,25 +29,26 @@ pub struct Pty {
 }
 
 impl Pty {
-    /// Starts a program in a terminal of so many columns and lines.
+    /// Starts `command` in a terminal of the given size.
     ///
     /// # Panics
-    /// If there is no terminal to be had, or the program cannot be started.
+    /// If no pseudo-terminal is available or the program cannot be started.
     #[must_use]
     pub fn start(mut command: Command, (columns, lines): (u16, u16)) -> Self {
         let ours = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).expect("a terminal");
         grantpt(&ours).and_then(|()| unlockpt(&ours)).expect("a terminal");
-        let path = ptsname(&ours, Vec::new()).expect("its name").into_string().expect("text");
+        let path =
+            ptsname(&ours, Vec::new()).expect("the terminal's name").into_string().expect("text");
         let size = Winsize { ws_row: lines, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
         tcsetwinsize(&ours, size).expect("a size");
-        // It is the program's, and does not become the one that controls these tests.
+        // `O_NOCTTY` keeps it from becoming the controlling terminal of the test process.
         let flags = i32::try_from(OFlags::NOCTTY.bits()).expect("a flag");
         let mut end = OpenOptions::new();
         end.read(true).write(true).custom_flags(flags);
         let end = || end.open(&path).expect("a terminal");
         command.stdin(end()).stdout(end()).stderr(end()).env("TERM", "xterm-256color");
         let child = command.spawn().expect("the program starts");
-        // With the command goes our hold on its end of the terminal: reading ends with the program.
+        // Close our copies of the child's side, so that the reader stops when the program exits.
         drop(command);
         let keys = File::from(ours);
         let shown = Arc::new(Mutex::new(Vec::new()));
@@ -55,33 +56,34 @@ impl Pty {
         let reader = std::thread::spawn(move || {
             let mut part = [0; 4096];
             while let Ok(read @ 1..) = reader.read(&mut part) {
-                sink.lock().expect("nobody panics with it").extend_from_slice(&part[..read]);
+                sink.lock().expect("the lock is not poisoned").extend_from_slice(&part[..read]);
             }
         });
         Self { size: (columns, lines), keys, shown, reader, child }
     }
 
-    /// Types.
+    /// Types `keys`.
     ///
     /// # Panics
-    /// If the terminal is gone.
+    /// If the terminal is closed.
     pub fn send(&mut self, keys: &str) {
-        self.keys.write_all(keys.as_bytes()).expect("the terminal takes keys");
+        self.keys.write_all(keys.as_bytes()).expect("the terminal accepts input");
     }
 
-    /// All that it was sent so far, with what moves the cursor and sets colours.
+    /// All output so far, including escape sequences.
     ///
     /// # Panics
-    /// If the reader has.
+    /// If the reader thread has panicked.
     #[must_use]
     pub fn shown(&self) -> String {
-        String::from_utf8_lossy(&self.shown.lock().expect("the reader is well")).into_owned()
+        String::from_utf8_lossy(&self.shown.lock().expect("the lock is not poisoned")).into_owned()
     }
 
-    /// Waits until it has shown this, behind the first so many bytes; where it ends.
+    /// Waits until `text` appears in the output at or after byte offset `from`. Returns the offset
+    /// just past the match.
     ///
     /// # Panics
-    /// If it does not in time.
+    /// On timeout.
     #[track_caller]
     pub fn until(&self, from: usize, text: &str) -> usize {
         eventually(&format!("the terminal shows {text:?}"), LONG, || {
@@ -91,23 +93,23 @@ impl Pty {
         })
     }
 
-    /// The screen, line by line, as it is now.
+    /// The text that is currently on the screen.
     ///
     /// # Panics
-    /// If the reader has.
+    /// If the reader thread has panicked.
     #[must_use]
     pub fn screen(&self) -> String {
         let (columns, lines) = self.size;
         let some = |size| NonZero::new(size).expect("a terminal has columns and lines");
         let mut parser = vt100::Parser::new(some(lines), some(columns), 0);
-        parser.process(&self.shown.lock().expect("the reader is well"));
+        parser.process(&self.shown.lock().expect("the lock is not poisoned"));
         parser.screen().contents()
     }
 
-    /// Waits until this is on the screen.
+    /// Waits until `text` is on the screen.
     ///
     /// # Panics
-    /// If it is not in time.
+    /// On timeout.
     #[track_caller]
     pub fn until_screen(&self, text: &str) {
         eventually(&format!("the screen shows {text:?}"), LONG, || {
@@ -116,15 +118,19 @@ impl Pty {
         });
     }
 
-    /// Waits for the end of the program, and for all that it has shown.
+    /// Waits until the program has exited and all of its output has been read.
     ///
     /// # Panics
-    /// If it does not end in time.
+    /// On timeout.
     #[track_caller]
     pub fn end(&mut self) -> ExitStatus {
-        eventually("the program ends", LONG, || {
-            let ended = self.child.try_wait().expect("wait").ok_or("it runs")?;
-            if self.reader.is_finished() { Ok(ended) } else { Err("it is still read".to_owned()) }
+        eventually("the program exits", LONG, || {
+            let ended = self.child.try_wait().expect("wait").ok_or("still running")?;
+            if self.reader.is_finished() {
+                Ok(ended)
+            } else {
+                Err("output is still being read".to_owned())
+            }
         })
     }
 

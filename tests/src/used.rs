@@ -1,31 +1,32 @@
-//! What processes have used of the processors.
+//! CPU and memory usage of processes, read from `/proc`.
 
 use std::fs;
 
-/// So many microseconds are one tick of `/proc/PID/stat`: the kernel's `USER_HZ` is 100 everywhere.
+/// Microseconds per tick in `/proc/PID/stat`. The kernel's `USER_HZ` is 100.
 const TICK_US: u64 = 10_000;
 
-/// What processes have used since they began, or between two moments: in the order they were named.
+/// Resource usage of a list of processes, since they started or over an interval. Each vector has
+/// one entry per process.
 #[derive(Debug)]
 pub struct Used {
     /// User and system time, in microseconds.
     pub cpu_us: Vec<u64>,
-    /// How often their threads have waited for something.
+    /// Voluntary context switches, summed over all threads.
     pub sleeps: Vec<u64>,
 }
 
 impl Used {
-    /// Until now.
+    /// Reads the usage of `processes` since they started.
     ///
     /// # Panics
-    /// If one of them does not run.
+    /// If one of the processes is not running.
     #[must_use]
     pub fn now(processes: &[u32]) -> Self {
         let each = |of: fn(u32) -> u64| processes.iter().copied().map(of).collect();
         Self { cpu_us: each(cpu_us), sleeps: each(sleeps) }
     }
 
-    /// Between two moments.
+    /// Returns the usage between the earlier sample `before` and this one.
     #[must_use]
     pub fn since(&self, before: &Self) -> Self {
         let less = |now: &[u64], then: &[u64]| now.iter().zip(then).map(|(n, t)| n - t).collect();
@@ -36,46 +37,46 @@ impl Used {
     }
 }
 
-/// What a process has in memory, in kB.
+/// The resident set size of a process, in kB.
 ///
 /// # Panics
-/// If it does not run.
+/// If the process is not running.
 #[must_use]
 pub fn resident_kb(process: u32) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{process}/status")).expect("it runs");
+    let status =
+        fs::read_to_string(format!("/proc/{process}/status")).expect("the process is running");
     let line = status.lines().find(|line| line.starts_with("VmRSS:")).expect("a line");
     line.split_whitespace().nth(1).and_then(|kb| kb.parse().ok()).expect("a number")
 }
 
 fn cpu_us(process: u32) -> u64 {
-    let stat = fs::read_to_string(format!("/proc/{process}/stat")).expect("it runs");
-    // The name, in parentheses, may hold anything.
+    let stat = fs::read_to_string(format!("/proc/{process}/stat")).expect("the process is running");
+    // Skip the parenthesized process name, which may contain spaces.
     let (_, fields) = stat.rsplit_once(')').expect("a name");
     let ticks = fields.split_whitespace().skip(11).take(2);
     ticks.map(|ticks| ticks.parse::<u64>().expect("a number")).sum::<u64>() * TICK_US
 }
 
 fn sleeps(process: u32) -> u64 {
-    let tasks = fs::read_dir(format!("/proc/{process}/task")).expect("it runs");
+    let tasks = fs::read_dir(format!("/proc/{process}/task")).expect("the process is running");
     let of = |status: String| {
         let line = status.lines().find_map(|l| l.strip_prefix("voluntary_ctxt_switches:"));
         line.and_then(|count| count.trim().parse::<u64>().ok()).unwrap_or(0)
     };
-    // A thread may end meanwhile.
+    // A thread may exit between the listing and the read.
     tasks.flatten().filter_map(|t| fs::read_to_string(t.path().join("status")).ok()).map(of).sum()
 }
 
-/// How long all processors together have worked since the machine was started, at anything, in
-/// microseconds.
+/// The busy time of all CPUs since boot, in microseconds.
 ///
 /// # Panics
-/// If the kernel does not tell.
+/// If `/proc/stat` cannot be read.
 #[must_use]
 pub fn worked_us() -> u64 {
-    let stat = fs::read_to_string("/proc/stat").expect("the kernel tells");
+    let stat = fs::read_to_string("/proc/stat").expect("/proc/stat is readable");
     let line = stat.lines().next().unwrap_or_default();
     let ticks: Vec<u64> = line.split_whitespace().skip(1).map_while(|t| t.parse().ok()).collect();
-    // All but idling and waiting for disks; what a guest used is in the user time already.
+    // Exclude idle (3), iowait (4) and the guest columns, which user time already includes.
     let worked = |at: &usize| *at != 3 && *at != 4 && *at < 8;
     (0..ticks.len()).filter(worked).map(|at| ticks[at]).sum::<u64>() * TICK_US
 }

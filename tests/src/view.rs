@@ -1,44 +1,44 @@
-//! What a node says at `/status`.
+//! The JSON of a node's `/status` endpoint.
 
 use serde::Deserialize;
 
-/// The part of `/status` that tests look at.
+/// The subset of `/status` that tests use.
 #[derive(Clone, PartialEq, Debug, Deserialize)]
 pub struct View {
     /// The node's id.
     pub node: String,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Where it is in its life.
+    /// The node's lifecycle state, such as `member`.
     pub state: String,
-    /// Its cluster.
+    /// The cluster id.
     pub cluster: Option<String>,
-    /// The version of the configuration it has applied.
+    /// The version of the cluster configuration that the node has applied.
     pub version: u64,
     /// The id of the coordinator.
     pub coordinator: Option<String>,
-    /// The servers, by name.
+    /// The cluster's servers, sorted by name.
     pub servers: Vec<Server>,
-    /// Why nothing can be decided.
+    /// Present while the cluster has no quorum.
     pub no_quorum: Option<NoQuorum>,
-    /// Who refused it or was refused.
+    /// Peers with which a handshake was rejected, by either side.
     pub refused: Vec<String>,
-    /// Why it is not let in.
+    /// The reason why the node's join request was rejected.
     pub join_refused: Option<String>,
-    /// How many voters there are.
+    /// The quorum of the configuration log.
     pub quorum: Quorum,
-    /// What is missing for `--expect`.
+    /// Present while the cluster has fewer servers than `--expect` requires.
     pub expect: Option<Expect>,
-    /// What an operator should know.
+    /// Warnings for the operator.
     pub warnings: Vec<String>,
 }
 
-/// One server.
+/// One server of the cluster.
 #[derive(Clone, PartialEq, Debug, Deserialize)]
 pub struct Server {
-    /// Its id.
+    /// The server's id.
     pub id: String,
-    /// Its name.
+    /// The server's name.
     pub name: String,
     /// `master` or `replica`.
     pub role: String,
@@ -46,49 +46,49 @@ pub struct Server {
     pub registration: String,
     /// `ONLINE` or `AWAY`.
     pub status: String,
-    /// Where other nodes reach it.
+    /// The address for peer connections.
     pub address: String,
-    /// Where it serves HTTP.
+    /// The address of the HTTP API.
     pub http: Option<String>,
-    /// Whether it votes.
+    /// Whether the server is a voter.
     pub voter: bool,
-    /// Whether it breaks ties.
+    /// Whether the server is the tie-breaker.
     pub tie_breaker: bool,
 }
 
-/// Why nothing can be decided.
+/// Details of a lost quorum.
 #[derive(Clone, PartialEq, Debug, Deserialize)]
 pub struct NoQuorum {
-    /// Who is missing.
+    /// The unreachable voters.
     pub missing: Vec<String>,
-    /// Who alone would be enough.
+    /// The tie-breaker, if its return alone would restore the quorum.
     pub tie_breaker: Option<String>,
-    /// How many voters there are.
+    /// The number of voters.
     pub voters: u32,
 }
 
-/// Who decides.
+/// The quorum of the configuration log.
 #[derive(Clone, PartialEq, Debug, Deserialize)]
 pub struct Quorum {
-    /// How many vote.
+    /// The number of voters.
     pub voters: u32,
-    /// How many are needed.
+    /// The number of votes in a quorum.
     pub needed: u32,
-    /// Whether a change is under way.
+    /// Whether a joint-consensus membership change is in progress.
     pub joint: bool,
 }
 
-/// What is missing for `--expect`.
+/// Progress towards the cluster size given by `--expect`.
 #[derive(Clone, PartialEq, Debug, Deserialize)]
 pub struct Expect {
-    /// How many.
+    /// The number of servers still missing.
     pub missing: u32,
-    /// Of how many.
+    /// The expected number of servers.
     pub expected: u32,
 }
 
 impl View {
-    /// The server of that name.
+    /// Finds a server by name.
     #[must_use]
     pub fn server(&self, name: &str) -> Option<&Server> {
         self.servers.iter().find(|s| s.name == name)
@@ -107,7 +107,7 @@ impl View {
         self.servers.iter().find(|s| s.tie_breaker).map(|s| s.name.as_str())
     }
 
-    /// The names of the servers with that status.
+    /// The names of the servers that have `status`.
     #[must_use]
     pub fn with_status(&self, status: &str) -> Vec<&str> {
         self.servers.iter().filter(|s| s.status == status).map(|s| s.name.as_str()).collect()

@@ -1,4 +1,4 @@
-//! Waiting for what must come, with a bound; and for what must not.
+//! Polling helpers: wait until a condition holds, or check that it keeps holding.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 const PAUSE: Duration = Duration::from_millis(25);
 
-/// Tries until it succeeds.
+/// Retries `attempt` until it succeeds, and returns its value.
 ///
 /// # Panics
-/// When `limit` has passed: with the last reason.
+/// After `limit`, with `what` and the last error.
 #[track_caller]
 pub fn eventually<T>(
     what: &str,
@@ -21,15 +21,14 @@ pub fn eventually<T>(
         match attempt() {
             Ok(value) => return value,
             Err(reason) if begin.elapsed() > limit => {
-                panic!("not within {limit:?}: {what}\nlast seen: {reason}")
+                panic!("timed out after {limit:?} waiting until: {what}\nlast seen: {reason}")
             }
             Err(_) => thread::sleep(PAUSE),
         }
     }
 }
 
-/// How long it takes until `attempt` succeeds, looked at every two milliseconds; `None` if it has
-/// not within `limit`.
+/// Measures the time until `attempt` succeeds, polling every 2 ms. Returns `None` after `limit`.
 pub fn measure<T>(
     limit: Duration,
     mut attempt: impl FnMut() -> Result<T, String>,
@@ -44,10 +43,10 @@ pub fn measure<T>(
     None
 }
 
-/// Looks again and again for so long that it holds.
+/// Checks repeatedly, for the duration `span`, that `attempt` succeeds.
 ///
 /// # Panics
-/// The first time it does not.
+/// On the first failure.
 #[track_caller]
 pub fn holds_for(what: &str, span: Duration, mut attempt: impl FnMut() -> Result<(), String>) {
     let begin = Instant::now();
@@ -59,8 +58,9 @@ pub fn holds_for(what: &str, span: Duration, mut attempt: impl FnMut() -> Result
     }
 }
 
-/// Says that it is over when it is dropped, also by a panic: threads that go on until then end, and the test
-/// with them. A scope of threads waits for all of them, whatever has failed in it.
+/// Sets a stop flag when dropped, including during a panic. `thread::scope` joins all of its
+/// threads even after a panic, so without this guard a failed test would wait forever for its
+/// workers.
 #[derive(Debug)]
 pub struct Over<'a>(pub &'a AtomicBool);
 

@@ -89,7 +89,7 @@ fn database_file(node: &Node) -> PathBuf {
     let list = |dir: &Path| fs::read_dir(dir).expect("list a directory").flatten();
     let shard = list(&node.data.join("shards")).next().expect("a shard").path();
     let newest = list(&shard).max_by_key(|e| e.file_name().to_string_lossy().parse::<u64>().ok());
-    newest.expect("a copy").path().join("copy.sqlite")
+    newest.expect("create the donor's copy").path().join("copy.sqlite")
 }
 
 fn megabytes(file: &Path) -> f64 {
@@ -154,7 +154,7 @@ fn full_sync(cluster: &Quorate<'_>) {
 
 /// Returns the duration of the first snapshot transfer in `log`.
 fn transfer_ms(log: &str) -> Option<f64> {
-    let line = log.lines().find(|line| line.contains("a whole copy has come"))?;
+    let line = log.lines().find(|line| line.contains("snapshot transfer completed"))?;
     line.split(" ms=").nth(1)?.split_whitespace().next()?.parse().ok()
 }
 

@@ -1,4 +1,5 @@
-//! Backups that something comes between. Who gives the copy here is no node, so that it can stop in the middle.
+//! Interrupted and concurrent backups. The test plays the server, so that it can stall in the
+//! middle of a download.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use quorate_tests::{Lab, eventually};
 
-/// Begins `quorate backup` on a host, of what `from` gives.
+/// Starts `quorate backup` on `host`, downloading from the listener `from`.
 fn backup(lab: &Lab, host: usize, from: &TcpListener, file: &Path) -> Child {
     let port = from.local_addr().expect("an address").port();
     let address = if host == 1 { "127.0.0.1" } else { "10.77.0.1" };
@@ -19,9 +20,9 @@ fn backup(lab: &Lab, host: usize, from: &TcpListener, file: &Path) -> Child {
     command.spawn().expect("quorate runs")
 }
 
-/// Takes the next request and gives the first half of a copy of eight bytes.
+/// Accepts the next request and sends the first half of an eight-byte body.
 fn half(from: &TcpListener) -> TcpStream {
-    let (mut stream, _) = from.accept().expect("somebody asks");
+    let (mut stream, _) = from.accept().expect("a connection");
     let asked = BufReader::new(stream.try_clone().expect("a second handle"));
     let head = asked.lines().take_while(|line| line.as_ref().is_ok_and(|line| !line.is_empty()));
     assert!(head.count() > 1, "a request");
@@ -30,10 +31,10 @@ fn half(from: &TcpListener) -> TcpStream {
     stream
 }
 
-/// How it ends: its exit code, and what it says.
+/// Waits for the command to exit. Returns its exit code and standard error.
 fn end(mut backup: Child, limit: Duration) -> (i32, String) {
-    let ended = eventually("the backup ends", limit, || {
-        backup.try_wait().expect("wait").ok_or_else(|| "it still runs".to_owned())
+    let ended = eventually("the backup exits", limit, || {
+        backup.try_wait().expect("wait").ok_or_else(|| "still running".to_owned())
     });
     let mut said = String::new();
     let _ = backup.stderr.take().expect("a pipe").read_to_string(&mut said);
@@ -49,16 +50,16 @@ fn files(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_backup_from_a_machine_that_is_gone_ends() {
+fn backup_fails_when_the_server_becomes_unreachable() {
     let lab = Lab::wired(2);
     let dir = lab.path("backups");
     fs::create_dir(&dir).expect("a directory");
     let from = lab.inside(1, || TcpListener::bind("10.77.0.1:0").expect("a port"));
     let begun = backup(&lab, 2, &from, &dir.join("demo.sqlite"));
     let _open = half(&from);
-    eventually("the half is there", Duration::from_secs(20), || {
+    eventually("the first half is on disk", Duration::from_secs(20), || {
         let all = files(&dir);
-        let held = all.first().map(|file| fs::read(dir.join(file)).expect("it is read"));
+        let held = all.first().map(|file| fs::read(dir.join(file)).expect("the file is readable"));
         if held.as_deref() == Some(b"half") { Ok(()) } else { Err(format!("{all:?}")) }
     });
     lab.unplug(1);
@@ -68,11 +69,11 @@ fn a_backup_from_a_machine_that_is_gone_ends() {
 }
 
 #[test]
-fn two_backups_at_once_leave_each_other_alone() {
+fn concurrent_backups_do_not_interfere() {
     let lab = Lab::loopback();
     let dir = lab.path("backups");
     fs::create_dir(&dir).expect("a directory");
-    // What one that was killed has left.
+    // A leftover from a killed backup.
     fs::write(dir.join("demo.unfinished"), "old").expect("a file");
     let from = lab.inside(1, || TcpListener::bind("127.0.0.1:0").expect("a port"));
     let soon = Duration::from_secs(20);
@@ -89,7 +90,7 @@ fn two_backups_at_once_leave_each_other_alone() {
     assert_eq!(end(first, soon).0, 0);
     rest_of_same.write_all(b"late").expect("sent");
     let (code, said) = end(same, soon);
-    assert!(code == 2 && said.contains("is there already"), "{code} {said}");
+    assert!(code == 2 && said.contains("already exists"), "{code} {said}");
     assert_eq!(files(&dir), ["demo.db", "demo.sqlite", "demo.unfinished"]);
-    assert_eq!(fs::read(dir.join("demo.sqlite")).expect("it is there"), b"halflast");
+    assert_eq!(fs::read(dir.join("demo.sqlite")).expect("the backup exists"), b"halflast");
 }

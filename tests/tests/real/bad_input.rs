@@ -1,4 +1,5 @@
-//! What is wrong is named, leaves nothing behind, and loses nothing: one cluster for all of it.
+//! Invalid input is rejected with a specific error, has no effect and loses no data. All cases
+//! share one cluster.
 
 use std::time::Duration;
 
@@ -13,13 +14,13 @@ fn run(lab: &Lab, node: &Node, args: &[&str]) -> (i32, String) {
 
 #[track_caller]
 fn refused(node: &Node, path: &str, body: &Value, expected: u16, part: &str) {
-    let (code, said) = post(node, path, body).expect("it answers");
+    let (code, said) = post(node, path, body).expect("a response");
     let error = said["error"].as_str().unwrap_or_default();
     assert!(code == expected && error.contains(part), "{path}: {code} {said}");
 }
 
 #[test]
-fn bad_input_of_every_kind_is_refused_by_name_and_nothing_is_lost() {
+fn invalid_input_is_rejected_with_a_specific_error_and_no_data_loss() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     for statement in [
@@ -41,7 +42,8 @@ fn bad_input_of_every_kind_is_refused_by_name_and_nothing_is_lost() {
     verified(&lab, &nodes[0], "demo");
 }
 
-/// SQL, constraints, types: through a node that may not own it, by command and over HTTP.
+/// SQL, constraint and type errors, from the CLI and over HTTP, through a node that may not be the
+/// owner.
 fn statements(lab: &Lab, node: &Node) {
     let wrong = [
         ("INSERT INTO t VALUES (1, 1, 1)", "UNIQUE constraint failed: t.id"),
@@ -57,11 +59,11 @@ fn statements(lab: &Lab, node: &Node) {
         ("SELECT missing FROM t", "no such column: missing"),
         ("SELEC 1", "syntax error"),
         ("", "no SQL statement"),
-        ("SELECT 1; SELECT 2", "second statement"),
-        ("BEGIN", "is one transaction"),
+        ("SELECT 1; SELECT 2", "more than one statement"),
+        ("BEGIN", "already form one transaction"),
         ("PRAGMA journal_mode = DELETE", "journal_mode"),
         ("ATTACH '/tmp/x' AS x", "ATTACH"),
-        ("DELETE FROM _quorate_meta", "belongs to Quorate"),
+        ("DELETE FROM _quorate_meta", "is reserved for Quorate"),
     ];
     for (sql, part) in wrong {
         let (code, said) = run(lab, node, &["sql", "demo", sql]);
@@ -69,8 +71,9 @@ fn statements(lab: &Lab, node: &Node) {
         let body = json!({ "statements": [
             { "sql": "INSERT INTO t VALUES (7, 7, 7)" }, { "sql": sql },
         ] });
-        let (code, said) = post(node, "/db/demo/execute", &body).expect("it answers");
-        // The deferred foreign key fails at the end, behind the last statement.
+        let (code, said) = post(node, "/db/demo/execute", &body).expect("a response");
+        // The deferred foreign key fails at commit, which is reported as the index after the last
+        // statement.
         let at = if sql.contains("child") { 2 } else { 1 };
         assert_eq!(
             (code, &said["kind"], &said["statement"]),
@@ -80,25 +83,43 @@ fn statements(lab: &Lab, node: &Node) {
         assert_eq!(said["outcome"], "nothing-done");
     }
     let path = "/db/demo/execute";
-    refused(node, path, &json!({ "sql": "SELECT ?", "args": [] }), 400, "no value is given");
-    refused(node, path, &json!({ "sql": "SELECT ?", "args": [[1]] }), 400, "a list is no value");
+    refused(node, path, &json!({ "sql": "SELECT ?", "args": [] }), 400, "no value was given");
+    refused(
+        node,
+        path,
+        &json!({ "sql": "SELECT ?", "args": [[1]] }),
+        400,
+        "an array is not a valid parameter value",
+    );
     refused(node, path, &json!({ "sql": "SELECT 1", "token": "1.1.1.1" }), 400, "for /query");
-    refused(node, "/db/demo/query", &json!({ "sql": "SELECT 1", "token": "1" }), 400, "no token");
-    refused(node, "/db/demo/query", &json!({ "sql": "DELETE FROM t" }), 400, "only reading");
+    refused(
+        node,
+        "/db/demo/query",
+        &json!({ "sql": "SELECT 1", "token": "1" }),
+        400,
+        "invalid consistency token",
+    );
+    refused(
+        node,
+        "/db/demo/query",
+        &json!({ "sql": "DELETE FROM t" }),
+        400,
+        "this request is read-only",
+    );
     refused(node, path, &json!({ "nonsense": 1 }), 422, "nonsense");
 }
 
-/// Unknown names, and names that are none.
+/// Unknown and invalid database and shard names.
 fn names(lab: &Lab, node: &Node) {
     let select = json!({ "sql": "SELECT 1" });
     for path in ["/db/nothing/query", "/db/nothing/execute", "/db/nothing/verify"] {
         let body = if path.ends_with("verify") { json!({}) } else { select.clone() };
-        refused(node, path, &body, 404, "there is no database 'nothing'");
+        refused(node, path, &body, 404, "database 'nothing' does not exist");
     }
     refused(node, "/db/demo/query?shard=far", &select, 404, "has no shard 'far'");
     refused(node, "/db/demo/query?shard=..%2F..", &select, 404, "has no shard '../..'");
-    refused(node, "/db/a%2Fb/query", &select, 404, "there is no database 'a/b'");
-    refused(node, "/db/de.mo/query", &select, 404, "there is no database 'de.mo'");
+    refused(node, "/db/a%2Fb/query", &select, 404, "database 'a/b' does not exist");
+    refused(node, "/db/de.mo/query", &select, 404, "database 'de.mo' does not exist");
     refused(node, "/db/../query", &select, 404, "");
     for name in ["a/b", "a.b", "..", "", " ", "ü", &"x".repeat(65)] {
         let (code, said) = lab.run(1, &["db", "create", "--data", &data(node), "--", name]);
@@ -108,16 +129,16 @@ fn names(lab: &Lab, node: &Node) {
     assert!(code == 1 && said.contains("'demo' already exists"), "{code} {said}");
     for name in ["a/b/c", "demo/", "/demo", "de.mo/x", "demo/x.y"] {
         let (code, said) = run(lab, node, &["sql", name, "SELECT 1"]);
-        assert!(code == 2 && said.contains("names no database"), "{name}: {code} {said}");
+        assert!(code == 2 && said.contains("invalid database name"), "{name}: {code} {said}");
     }
 }
 
-/// More than a request, a value, a result or an entry may hold.
+/// The size limits of requests, values, results and log entries.
 fn too_large(lab: &Lab, node: &Node) {
     let path = "/db/demo/execute";
     let huge =
         json!({ "sql": "INSERT INTO t (number) VALUES (?)", "args": ["x".repeat(100_000_000)] });
-    // It is refused at the first bytes; whether the answer outlives the rest is up to the network.
+    // The server rejects the request early and closes the connection, so the response may be lost.
     match post(node, path, &huge) {
         Ok((413, said)) => {
             let error = said["error"].as_str().unwrap_or_default();
@@ -128,30 +149,33 @@ fn too_large(lab: &Lab, node: &Node) {
     }
     let large =
         json!({ "sql": "INSERT INTO t (number) VALUES (?)", "args": ["x".repeat(3_500_000)] });
-    refused(node, path, &large, 413, "larger than an entry may be");
+    refused(node, path, &large, 413, "exceed the maximum log entry size");
     let body = json!({ "sql": "INSERT INTO t (number) VALUES (zeroblob(100000000))" });
     refused(node, path, &body, 413, "");
     let several = json!({ "statements": [
         { "sql": "INSERT INTO t VALUES (8, 8, zeroblob(2000000))" },
         { "sql": "INSERT INTO t VALUES (9, 9, zeroblob(2000000))" },
     ] });
-    refused(node, path, &several, 413, "larger than an entry may be: split it");
+    refused(node, path, &several, 413, "exceed the maximum log entry size; split it");
     let (code, said) =
         run(lab, node, &["sql", "demo", "INSERT INTO t (number) VALUES (zeroblob(4000000))"]);
-    assert!(code == 1 && said.contains("larger than an entry may be"), "{code} {said}");
+    assert!(code == 1 && said.contains("exceed the maximum log entry size"), "{code} {said}");
     refused(node, "/db/demo/query", &json!({ "sql": "SELECT zeroblob(5000000)" }), 413, "results");
     let many: Vec<Value> = (0..1025).map(|_| json!({ "sql": "SELECT 1" })).collect();
     refused(node, path, &json!({ "statements": many }), 400, "at most 1024 statements");
 }
 
-/// Files that ask for what cannot be.
+/// Invalid or unsatisfiable database configurations.
 fn configurations(lab: &Lab, node: &Node) {
     let wrong = [
-        (r#"{"clusters": {"far": {"servers": ["nowhere"]}}}"#, "placed on nowhere only"),
+        (
+            r#"{"clusters": {"far": {"servers": ["nowhere"]}}}"#,
+            "lists only servers that are not in the cluster (nowhere)",
+        ),
         (r#"{"clusters": {"a.b": {"servers": ["n1"]}}}"#, "'a.b' is not a shard name"),
         (r#"{"clusters": {"../x": {}}}"#, "'../x' is not a shard name"),
         (r#"{"clusters": {"x": {"servers": ["n1"], "writeQuorum": 2}}}"#, "can never be met"),
-        (r#"{"writeQuorum": "most"}"#, "\"most\" is not allowed"),
+        (r#"{"writeQuorum": "most"}"#, "invalid value \"most\""),
         (r#"{"servers": {"*": "replica"}}"#, "has no master among its servers"),
         ("not JSON", "JSON"),
         ("", "JSON"),
@@ -165,8 +189,8 @@ fn configurations(lab: &Lab, node: &Node) {
     assert!(code == 0 && !said.contains("other"), "{said}");
 }
 
-/// A file that is no database, where no other server has the shard: it says so, and is never made
-/// anew; everything else goes on.
+/// When the only copy of a shard is corrupt, requests report the corruption and the file is never
+/// recreated.
 fn damaged(lab: &Lab, nodes: &mut [Node]) {
     let file = lab.file("alone.json", r#"{"clusters": {"*": {"servers": ["n3"]}}}"#);
     let (code, said) = run(lab, &nodes[0], &["db", "create", "alone", "--db-config", &file]);
@@ -185,7 +209,7 @@ fn damaged(lab: &Lab, nodes: &mut [Node]) {
     let _ = std::fs::remove_file(&log);
     nodes[2].start();
     let body = json!({ "sql": "INSERT INTO a VALUES (2)", "timeout_ms": 5000 });
-    let said = eventually("it says what is wrong", SETTLE, || {
+    let said = eventually("the error reports the corruption", SETTLE, || {
         match post(&nodes[0], "/db/alone/execute", &body)? {
             (503, said) if said["kind"] == "unavailable" => Ok(said),
             (503 | 504, said) => Err(said.to_string()),
@@ -193,17 +217,17 @@ fn damaged(lab: &Lab, nodes: &mut [Node]) {
         }
     });
     assert!(said["error"].as_str().is_some_and(|e| e.contains("not a database")), "{said}");
-    eventually("no list calls it online", Duration::from_secs(10), || {
+    eventually("`db list` does not show the copy as ONLINE", Duration::from_secs(10), || {
         let (_, said) = run(lab, &nodes[0], &["db", "list"]);
         let alone = said.lines().find(|line| line.contains("alone")).unwrap_or_default();
         if alone.contains("ONLINE") { Err(said) } else { Ok(()) }
     });
-    // The file was not touched: put back, all is there.
+    // Restoring the original file recovers all data.
     nodes[2].kill();
     std::fs::write(&copy, kept).expect("written");
     std::fs::write(&log, kept_log).expect("written");
     nodes[2].start();
-    eventually("all is there", SETTLE, || {
+    eventually("the row is readable again", SETTLE, || {
         let body = json!({ "sql": "SELECT count(*) FROM a" });
         match post(&nodes[0], "/db/alone/query", &body)? {
             (200, said) if said["results"][0]["rows"] == json!([[1]]) => Ok(()),
@@ -212,7 +236,7 @@ fn damaged(lab: &Lab, nodes: &mut [Node]) {
     });
 }
 
-/// The file of the copy that was made last.
+/// The path of the most recently created copy.
 fn newest_copy(node: &Node) -> std::path::PathBuf {
     let number = |path: &std::path::Path| {
         path.file_name().and_then(|name| name.to_str()).and_then(|name| name.parse::<u64>().ok())

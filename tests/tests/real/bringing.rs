@@ -1,4 +1,4 @@
-//! Clusters of one server that bring their databases, on real processes.
+//! Database import: a single-server cluster that joins another cluster keeps its databases.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,7 +12,7 @@ use super::databases::{SETTLE, data, post, verified};
 
 const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, v TEXT)";
 
-/// Nodes that were started where they do not see each other, in groups of these sizes.
+/// Starts one isolated cluster for each size in `groups`.
 fn apart(lab: &Lab, groups: &[usize]) -> Vec<Node> {
     let count = groups.iter().sum();
     let mut nodes = lab.nodes(count);
@@ -38,7 +38,7 @@ fn run(node: &Node, database: &str, sql: &str) {
     assert_eq!(answer.as_ref().map(|a| a.0), Ok(200), "{}: {answer:?}", node.name);
 }
 
-/// A database with these rows.
+/// Creates the database `name` on `nodes[at]` and inserts `rows`.
 fn make(lab: &Lab, nodes: &[Node], at: usize, name: &str, rows: std::ops::Range<i64>) {
     let node = &nodes[at];
     let (code, said) = lab.run(at + 1, &["db", "create", name, "--data", &data(node)]);
@@ -49,7 +49,7 @@ fn make(lab: &Lab, nodes: &[Node], at: usize, name: &str, rows: std::ops::Range<
     }
 }
 
-/// The rows that the node's own copy has.
+/// The row ids in the node's local copy.
 fn held(node: &Node, database: &str) -> Result<BTreeSet<i64>, String> {
     let body = json!({ "sql": "SELECT id FROM t" });
     let (code, said) = post(node, &format!("/db/{database}/query"), &body)?;
@@ -62,7 +62,7 @@ fn held(node: &Node, database: &str) -> Result<BTreeSet<i64>, String> {
 
 fn all_hold(nodes: &[Node], database: &str, test: impl Fn(&BTreeSet<i64>) -> bool) {
     for node in nodes {
-        eventually(&format!("{} has all of {database}", node.name), SETTLE, || {
+        eventually(&format!("{} has all rows of {database}", node.name), SETTLE, || {
             let held = held(node, database)?;
             if test(&held) { Ok(()) } else { Err(format!("{} rows", held.len())) }
         });
@@ -70,7 +70,7 @@ fn all_hold(nodes: &[Node], database: &str, test: impl Fn(&BTreeSet<i64>) -> boo
 }
 
 #[test]
-fn three_nodes_with_different_local_databases_end_with_all_of_them_everywhere() {
+fn merging_three_single_servers_imports_all_databases() {
     let lab = Lab::wired(3);
     let nodes = apart(&lab, &[1, 1, 1]);
     let names = ["africa", "berlin", "china"];
@@ -111,10 +111,10 @@ fn three_nodes_with_different_local_databases_end_with_all_of_them_everywhere() 
     for (name, acked) in names.iter().zip(&acked) {
         let first: BTreeSet<i64> = (0..20).collect();
         all_hold(&nodes, name, |held| held.is_superset(&first) && held.is_superset(acked));
-        assert!(acked.len() > 20, "{name}: {} writes in all this time", acked.len());
+        assert!(acked.len() > 20, "{name}: only {} writes were acknowledged", acked.len());
         verified(&lab, &nodes[0], name);
     }
-    // Each is written through any.
+    // Every database is writable through every node.
     for (number, node) in nodes.iter().enumerate() {
         for name in names {
             run(node, name, &format!("INSERT INTO t VALUES ({}, 'after')", -1 - number as i64));
@@ -133,18 +133,18 @@ fn clashes(node: &Node) -> Result<Vec<Value>, String> {
 }
 
 #[test]
-fn a_name_clash_stays_a_split_that_says_what_to_do_and_ends_when_it_is_done() {
+fn name_conflict_is_reported_as_a_split_until_one_database_is_dropped() {
     let lab = Lab::wired(3);
     let nodes = apart(&lab, &[2, 1]);
     make(&lab, &nodes, 0, "demo", 0..5);
     make(&lab, &nodes, 2, "demo", 100..105);
     make(&lab, &nodes, 2, "solo", 0..5);
-    // The last that its log says changes no copy.
+    // Make the last log entry one that does not modify the copy.
     let (code, said) = lab.run(3, &["verify", "solo", "--data", &data(&nodes[2])]);
     assert_eq!(code, 0, "{said}");
     lab.heal();
     for (number, node) in nodes.iter().enumerate() {
-        eventually(&format!("{} sees the clash", node.name), SETTLE, || {
+        eventually(&format!("{} reports the name conflict", node.name), SETTLE, || {
             let said = clashes(node)?;
             let why = said.first().and_then(|clash| clash[1].as_str()).unwrap_or_default();
             let names = why.contains("demo") && !why.contains("solo") && why.contains("drop");
@@ -160,14 +160,14 @@ fn a_name_clash_stays_a_split_that_says_what_to_do_and_ends_when_it_is_done() {
     lab.one_cluster(&nodes);
     all_hold(&nodes, "solo", |held| *held == (0..5).collect());
     all_hold(&nodes, "demo", |held| held.contains(&6) && !held.contains(&106));
-    // What was seen of the other cluster is forgotten after a moment.
-    eventually("nobody speaks of the clash any more", SETTLE, || {
+    // Reports about the other cluster expire after a short delay.
+    eventually("the name conflict is no longer reported", SETTLE, || {
         let said = clashes(&nodes[0])?;
         if said.is_empty() { Ok(()) } else { Err(format!("{said:?}")) }
     });
 }
 
-/// Whether something lies in a directory whose name begins so, at this depth.
+/// Whether an entry whose name starts with `mark` exists `depth` levels below `dir`.
 fn lies_there(dir: &Path, depth: usize, mark: &str) -> bool {
     let Ok(entries) = std::fs::read_dir(dir) else { return false };
     entries.flatten().any(|entry| match depth {
@@ -177,9 +177,9 @@ fn lies_there(dir: &Path, depth: usize, mark: &str) -> bool {
 }
 
 #[test]
-fn a_kill_in_the_middle_of_bringing_resumes_at_every_step() {
-    // What is there when it is killed: the note, the old directory put aside, the copy on its way to
-    // its place, the copy in its place.
+fn import_resumes_after_a_kill_at_every_step() {
+    // The file that marks each step: the join marker, the archived old directory, the copy being
+    // installed, and the installed copy.
     let moments: [(&str, usize, &str); 4] = [
         ("", 0, "FOLLOWS"),
         ("backup/clusters", 0, "2"),
@@ -187,13 +187,14 @@ fn a_kill_in_the_middle_of_bringing_resumes_at_every_step() {
         ("shards", 1, "1"),
     ];
     for (under, depth, mark) in moments {
-        // A machine that is held up may miss what is there for a moment alone.
+        // On a busy machine the poll can miss a short-lived file, so retry.
         let caught = (0..5).any(|_| is_killed_while(under, depth, mark));
-        assert!(caught, "{mark} never was there");
+        assert!(caught, "{mark} was never observed");
     }
 }
 
-/// Kills a node while this lies there, and sees that it goes on from there; false if it was never seen.
+/// Kills the importing node as soon as the given file appears, and checks that the import completes
+/// after a restart. Returns false if the file was never observed.
 fn is_killed_while(under: &str, depth: usize, mark: &str) -> bool {
     let lab = Lab::wired(3);
     let mut nodes = apart(&lab, &[2, 1]);
@@ -207,7 +208,7 @@ fn is_killed_while(under: &str, depth: usize, mark: &str) -> bool {
     lab.heal();
     let dir = nodes[2].data.join(under);
     let is_there = || match mark {
-        // The old copy has the same name: it must be the one beside what was put aside.
+        // The old copy has the same name, so also require that the old directory has been archived.
         "1" => {
             lies_there(&nodes[2].data.join("backup/clusters"), 0, "2")
                 && lies_there(&dir, depth, mark)

@@ -1,4 +1,4 @@
-//! Clients with Quorate's own protocol: they find the servers, and go on when one is gone.
+//! The native Rust client: server discovery, authentication and failover.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -13,31 +13,32 @@ use quorate_tests::{Lab, Node, Over, eventually, resident_kb};
 use super::databases::{SETTLE, equal, with_database, with_database_on};
 use super::users::{run, token};
 
-/// On the first host's own runtime.
+/// Runs `work` on a new runtime on host 1.
 pub(super) fn on<T: Send>(lab: &Lab, work: impl AsyncFnOnce() -> T + Send) -> T {
     lab.run_async(1, work)
 }
 
-/// The cluster's URL, beginning with these nodes.
+/// A connection URL with `nodes` as seeds and `more` as the query string.
 pub(super) fn url<'a>(nodes: impl IntoIterator<Item = &'a Node>, more: &str) -> String {
-    let known = nodes.into_iter().map(|node| node.client().expect("it listens"));
+    let known = nodes.into_iter().map(|node| node.client().expect("a client address"));
     let hosts: Vec<String> = known.collect();
     format!("quorate://{}/demo?{more}", hosts.join(","))
 }
 
-/// A cluster with the database `demo` and a user's token that is good on all of it.
+/// Starts a cluster with the database `demo`. Also returns a writer's token that every node
+/// accepts.
 pub(super) fn with_user(lab: &Lab, count: usize) -> (Vec<Node>, String) {
     let nodes = with_database(lab, count);
     let token = give_user(lab, &nodes);
     (nodes, token)
 }
 
-/// Adds a user that all of them know; its token.
+/// Adds a writer, waits until every node knows it, and returns its token.
 fn give_user(lab: &Lab, nodes: &[Node]) -> String {
     run(lab, &nodes[0], &["user", "add", "root", "--role", "admin"]);
     let token = token_of(lab, &nodes[0], "app", "writer");
     for (node, host) in nodes.iter().zip(1..) {
-        eventually("the user is known everywhere", SETTLE, || {
+        eventually("every node knows the user", SETTLE, || {
             let (code, said) =
                 lab.run(host, &["user", "list", "--data", &super::databases::data(node)]);
             if code == 0 && said.contains("app") { Ok(()) } else { Err(said) }
@@ -46,7 +47,7 @@ fn give_user(lab: &Lab, nodes: &[Node]) -> String {
     token
 }
 
-/// Adds a user, and makes a token for it.
+/// Adds a user and returns a new token for it.
 pub(super) fn token_of(lab: &Lab, node: &Node, name: &str, role: &str) -> String {
     run(lab, node, &["user", "add", name, "--role", role]);
     token(lab, node, name, "test")
@@ -57,7 +58,7 @@ pub(super) async fn connect(url: &str) -> Client {
 }
 
 #[test]
-fn a_client_writes_and_reads_and_goes_on_when_its_server_is_killed() {
+fn client_fails_over_when_its_server_is_killed() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let url = url([&nodes[0]], &format!("token={token}"));
@@ -81,16 +82,16 @@ fn a_client_writes_and_reads_and_goes_on_when_its_server_is_killed() {
         assert_eq!(results[1].affected(), 1);
         for id in 3..400 {
             if id == 100 {
-                let used = client.view().using.expect("one is in use").to_string();
+                let used = client.view().using.expect("a current server").to_string();
                 let node =
                     nodes.iter_mut().find(|node| node.view().is_ok_and(|view| view.node == used));
-                node.expect("it is one of them").kill();
+                node.expect("the current server is one of the nodes").kill();
             }
             let began = Instant::now();
             client.execute("INSERT INTO t VALUES (?, 0, 0)", (id,)).await.unwrap();
             let count: i64 =
                 client.fetch_one::<(i64,)>("SELECT count(*) FROM t", ()).await.unwrap().0;
-            assert_eq!(count, i64::from(id), "what was written is read, wherever");
+            assert_eq!(count, i64::from(id), "reads must see earlier writes on any server");
             stalls.lock().unwrap().push(began.elapsed());
         }
         let layout = client.layout();
@@ -99,18 +100,18 @@ fn a_client_writes_and_reads_and_goes_on_when_its_server_is_killed() {
         (1..400).collect::<BTreeSet<i64>>()
     });
     let longest = stalls.into_inner().unwrap().into_iter().max().unwrap_or_default();
-    println!("the longest stall: {longest:?}");
+    println!("longest stall: {longest:?}");
     let living: Vec<Node> =
         nodes.into_iter().filter_map(|mut n| n.is_running().then_some(n)).collect();
     equal(&living, &written);
 }
 
 #[test]
-fn a_client_begins_with_dead_seeds_and_strangers_and_says_what_became_of_each() {
+fn client_skips_bad_seeds_and_reports_the_error_for_each() {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 2);
     let live = nodes[0].client().unwrap();
-    let http = nodes[1].view().unwrap().servers[1].http.clone().expect("it serves HTTP");
+    let http = nodes[1].view().unwrap().servers[1].http.clone().expect("an HTTP address");
     on(&lab, async || {
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let silent = (silent.local_addr().unwrap(), silent);
@@ -118,18 +119,18 @@ fn a_client_begins_with_dead_seeds_and_strangers_and_says_what_became_of_each() 
         let client = connect(&format!("quorate://{all}/demo?token={token}")).await;
         let count = client.fetch_one::<(i64,)>("SELECT count(*) FROM t", ()).await.unwrap();
         assert_eq!(count, (0,));
-        // Nobody is there who could answer.
+        // No seed is usable.
         let bad = format!("quorate://127.0.0.1:1,{},{http}/demo?timeout-ms=4000", silent.0);
         let error = Client::connect(&bad).await.unwrap_err();
         let said = error.to_string();
         assert!(matches!(error, ConnectError::NoServer { .. }), "{said}");
-        assert!(said.contains("refused") && said.contains("does not answer"), "{said}");
-        assert!(said.contains("does not speak Quorate's protocol"), "{said}");
+        assert!(said.contains("refused") && said.contains("no response"), "{said}");
+        assert!(said.contains("not using the Quorate client protocol"), "{said}");
     });
 }
 
 #[test]
-fn a_client_that_is_not_let_in_hears_why_at_once() {
+fn authentication_and_permission_errors_are_not_retried() {
     let lab = Lab::loopback();
     let (nodes, _) = with_user(&lab, 2);
     let reader = token_of(&lab, &nodes[0], "eyes", "reader");
@@ -154,7 +155,7 @@ fn a_client_that_is_not_let_in_hears_why_at_once() {
     });
 }
 
-/// A user that was added on one node may not be known on all yet.
+/// Retries connecting, because a new user may not have replicated to every node yet.
 async fn eventually_connect(url: &str) -> Client {
     for _ in 0..100 {
         if let Ok(client) = Client::connect(url).await {
@@ -165,7 +166,7 @@ async fn eventually_connect(url: &str) -> Client {
     connect(url).await
 }
 
-/// What writers have done while something else happened to the cluster.
+/// The results of a write workload.
 struct Written {
     acknowledged: BTreeSet<i64>,
     errors: Vec<String>,
@@ -173,7 +174,7 @@ struct Written {
     count: usize,
 }
 
-/// Writes through as many clients on a host until `over`; each reads back what it wrote.
+/// Runs `writers` clients on a host until `over` is set. Each reads back every row it writes.
 fn write_until(
     (lab, host): (&Lab, usize),
     url: &str,
@@ -207,7 +208,7 @@ fn write_until(
                 }
                 match read {
                     Ok(rows) if rows == [(id,)] => {}
-                    other => written.errors.push(format!("{id} is read as {other:?}")),
+                    other => written.errors.push(format!("reading {id} returned {other:?}")),
                 }
             }
         };
@@ -220,7 +221,7 @@ fn write_until(
     written.into_inner().expect("no writer panics")
 }
 
-/// What eight writers have done while the cluster was disturbed, without an error.
+/// Runs eight writers during `disturb` and asserts that none saw an error.
 fn written_while(lab: &Lab, url: &str, disturb: impl FnOnce()) -> Written {
     written_on_while((lab, 1), url, disturb)
 }
@@ -233,21 +234,21 @@ fn written_on_while(at: (&Lab, usize), url: &str, disturb: impl FnOnce()) -> Wri
             let _over = Over(&over);
             disturb();
         }
-        writers.join().expect("the writers end")
+        writers.join().expect("the writers finish")
     });
-    println!("{} writes, the longest stall {:?}", written.count, written.longest);
+    println!("{} writes, longest stall {:?}", written.count, written.longest);
     assert_eq!(written.errors, Vec::<String>::new());
     written
 }
 
-/// How long the harness disturbs the cluster: 20 seconds, or `CLIENT_SECONDS`.
+/// The duration of fault injection: `CLIENT_SECONDS`, or 20 seconds by default.
 fn span() -> Duration {
     let given = std::env::var("CLIENT_SECONDS").ok().and_then(|text| text.parse().ok());
     Duration::from_secs(given.unwrap_or(20))
 }
 
 #[test]
-fn eight_writers_see_no_error_while_nodes_are_killed_and_frozen_and_come_back() {
+fn writers_see_no_errors_while_nodes_are_killed_and_frozen() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let url = url(&nodes, &format!("token={token}"));
@@ -262,11 +263,11 @@ fn eight_writers_see_no_error_while_nodes_are_killed_and_frozen_and_come_back() 
                     thread::sleep(Duration::from_millis(700));
                     nodes[at].start();
                 }
-                // Shorter than what is waited for an answer, and longer.
+                // One freeze is shorter than the client's response timeout, the other longer.
                 1 => freeze(&nodes[at], Duration::from_millis(600)),
                 _ => freeze(&nodes[at], Duration::from_secs(4)),
             }
-            // One at a time: the next only when all are there again.
+            // Inject one fault at a time: wait for full recovery first.
             lab.one_cluster(&nodes);
             settled(&nodes);
             round += 1;
@@ -277,19 +278,20 @@ fn eight_writers_see_no_error_while_nodes_are_killed_and_frozen_and_come_back() 
 }
 
 #[test]
-fn eight_writers_see_no_error_while_nodes_are_cut_off_and_come_back() {
+fn writers_see_no_errors_while_nodes_are_partitioned() {
     let lab = Lab::wired(4);
     let open = |node: Node| node.with(["--client", "0.0.0.0:2424"]);
     let nodes = with_database_on(&lab, lab.nodes(3).into_iter().map(open).collect());
     let token = give_user(&lab, &nodes);
     let url = format!("quorate://10.77.0.1:2424,10.77.0.2:2424,10.77.0.3:2424/demo?token={token}");
-    // The clients are on a host that stays on the wire.
+    // The clients run on host 4, which stays connected.
     let written = written_on_while((&lab, 4), &url, || {
         let began = Instant::now();
         let mut round = 0_usize;
         while began.elapsed() < span() || round < 4 {
             lab.unplug(round % 3 + 1);
-            // Shorter than what is waited for an answer, and longer than a server counts as there.
+            // Alternate between an outage shorter than the client's response timeout and one longer
+            // than the failure detector's.
             thread::sleep(Duration::from_millis(if round.is_multiple_of(2) { 600 } else { 7000 }));
             lab.heal();
             lab.one_cluster(&nodes);
@@ -307,7 +309,7 @@ pub(super) fn freeze(node: &Node, span: Duration) {
     node.thaw();
 }
 
-/// All copies are whole again.
+/// Waits until all copies are `ONLINE`.
 pub(super) fn settled(nodes: &[Node]) {
     eventually("all copies are online", SETTLE, || {
         let (_, layout) = nodes[0].get("/layout")?;
@@ -324,7 +326,7 @@ pub(super) fn settled(nodes: &[Node]) {
 }
 
 #[test]
-fn a_rolling_restart_of_all_nodes_under_load_is_no_error() {
+fn rolling_restart_under_load_causes_no_errors() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let url = url(&nodes, &format!("token={token}"));
@@ -341,20 +343,20 @@ fn a_rolling_restart_of_all_nodes_under_load_is_no_error() {
 }
 
 #[test]
-fn while_all_servers_are_down_short_calls_fail_and_long_ones_are_done_once_later() {
+fn full_outage_fails_short_calls_and_applies_long_calls_exactly_once() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let url = url(&nodes, &format!("token={token}"));
     let ((started, ready), down) = (std::sync::mpsc::channel(), AtomicBool::new(false));
     let acknowledged = thread::scope(|scope| {
         let (lab, url, down) = (&lab, &url, &down);
-        // The channel goes along: if a call fails nobody waits for the next.
+        // Move the sender into the thread, so that a panic there unblocks the receiver.
         let calls = scope.spawn(move || {
             on(lab, async move || {
                 let client = connect(url).await;
                 client.execute("INSERT INTO t VALUES (0, 0, 0)", ()).await.unwrap();
                 started.send(()).unwrap();
-                // One that is killed later could still take the call.
+                // Wait until all nodes are down, or a survivor could still accept the call.
                 while !down.load(Ordering::Relaxed) || client.view().using.is_some() {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
@@ -376,19 +378,19 @@ fn while_all_servers_are_down_short_calls_fail_and_long_ones_are_done_once_later
                 all
             })
         });
-        ready.recv().expect("it has begun");
+        ready.recv().expect("the first write succeeded");
         nodes.iter_mut().for_each(Node::kill);
         down.store(true, Ordering::Relaxed);
-        ready.recv().expect("the short one has failed");
+        ready.recv().expect("the short call failed");
         thread::sleep(Duration::from_secs(10));
         nodes.iter_mut().for_each(Node::start);
-        calls.join().expect("the calls end")
+        calls.join().expect("the client thread finishes")
     });
     equal(&nodes, &acknowledged.into_iter().collect());
 }
 
 #[test]
-fn requests_go_where_the_strategy_says_and_to_the_own_data_centre_first() {
+fn sticky_clients_keep_their_server_and_spread_over_all_servers() {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 3);
     let seeds: Vec<(String, u16)> = nodes
@@ -402,7 +404,7 @@ fn requests_go_where_the_strategy_says_and_to_the_own_data_centre_first() {
             let options = Options { strategy, token, ..Options::new(seeds.clone()) };
             Client::with(options, "demo", None).await.unwrap().reading(Reading::Local)
         };
-        // Each connects to one; many of them to all.
+        // Each client uses one server; together they use all three.
         let mut used = BTreeSet::new();
         for _ in 0..24 {
             let client = with(Strategy::Sticky).await;
@@ -410,14 +412,14 @@ fn requests_go_where_the_strategy_says_and_to_the_own_data_centre_first() {
             for _ in 0..20 {
                 client.query("SELECT 1", ()).await.unwrap();
             }
-            assert_eq!(client.view().using, before, "it stays");
+            assert_eq!(client.view().using, before, "a sticky client must keep its server");
             used.extend(before);
         }
-        assert_eq!(used.len(), 3, "clients that begin together do not all begin at one server");
+        assert_eq!(used.len(), 3, "clients must spread over all servers");
     });
 }
 
-/// When a listener saw what, in this order.
+/// The times at which one listener saw the fourth server join, go away and leave.
 #[derive(Clone, Copy, Default)]
 struct Saw {
     joined: Option<Instant>,
@@ -427,8 +429,9 @@ struct Saw {
 
 const LISTENERS: usize = 1000;
 
-/// How many listeners have seen what. What is told is always the newest, so whoever is slow may never hear of
-/// what was over soon: each step waits until all have seen the one before.
+/// The number of listeners that have reached each step. A watch delivers only the latest layout, so
+/// a slow listener could miss a short-lived state. The test therefore waits for all listeners
+/// before the next step.
 #[derive(Default)]
 struct Seen {
     ready: AtomicI64,
@@ -436,7 +439,7 @@ struct Seen {
     away: AtomicI64,
 }
 
-/// Listens until a fourth server has come, was away, and has left.
+/// Watches the layout until the fourth server has joined, gone away and left.
 async fn listen(url: &str, seen: &Seen) -> Saw {
     let client = connect(url).await;
     let mut view = client.watch();
@@ -447,7 +450,7 @@ async fn listen(url: &str, seen: &Seen) -> Saw {
         {
             let view = view.borrow_and_update();
             let layout = &view.layout;
-            assert!(layout.version.0 >= newest, "a layout never goes back");
+            assert!(layout.version.0 >= newest, "the layout version must never decrease");
             newest = layout.version.0;
             let fourth = layout.servers.iter().find(|server| server.name == "n4");
             match (fourth, saw.joined) {
@@ -466,12 +469,12 @@ async fn listen(url: &str, seen: &Seen) -> Saw {
                 _ => {}
             }
         }
-        view.changed().await.expect("the client goes on");
+        view.changed().await.expect("the client is still open");
     }
 }
 
 #[test]
-fn a_thousand_listeners_each_see_a_server_join_and_leave_in_order() {
+fn thousand_listeners_see_a_server_join_and_leave_in_order() {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 3);
     let url = url(&nodes, &format!("token={token}&timeout-ms=60000"));
@@ -491,27 +494,27 @@ fn a_thousand_listeners_each_see_a_server_join_and_leave_in_order() {
                     let (url, seen) = (url.clone(), Arc::clone(&seen));
                     all.spawn(async move { listen(&url, &seen).await });
                 }
-                // Where one step fails no listener would ever see the next.
+                // If a step fails, the listeners would otherwise wait forever.
                 tokio::time::timeout(Duration::from_secs(300), all.join_all()).await
             })
         });
-        all("all listen", &seen.ready);
+        all("all listeners are connected", &seen.ready);
         let mut fourth = lab.node(4);
         fourth.start();
         lab.one_cluster(nodes.iter().chain([&fourth]));
-        all("all have seen it join", &seen.joined);
+        all("all listeners saw n4 join", &seen.joined);
         assert_eq!(fourth.stop(), 0);
         let after: u64 = nodes.iter().map(|node| resident_kb(node.id())).max().unwrap_or_default();
-        all("all have seen it go", &seen.away);
+        all("all listeners saw n4 go away", &seen.away);
         let data = super::databases::data(&nodes[0]);
         let (code, said) = lab.run(1, &["server", "remove", "n4", "--data", &data]);
         assert_eq!(code, 0, "{said}");
-        (listeners.join().expect("no panic").expect("all have seen it"), after)
+        (listeners.join().expect("no panic").expect("all listeners saw n4 leave"), after)
     });
     assert_eq!(saw.len(), LISTENERS);
     let spread = |what: fn(&Saw) -> Option<Instant>| {
         let all: Vec<Instant> =
-            saw.iter().map(|saw| what(saw).expect("each has seen it")).collect();
+            saw.iter().map(|saw| what(saw).expect("every listener saw the event")).collect();
         let first = all.iter().min().expect("one");
         all.iter().map(|at| at.duration_since(*first)).max().expect("one")
     };
@@ -519,12 +522,13 @@ fn a_thousand_listeners_each_see_a_server_join_and_leave_in_order() {
     let left = spread(|saw| saw.left);
     let rate = (3 * LISTENERS) as f64 / (joined + away + left).as_secs_f64();
     println!(
-        "from the first listener to the last of {LISTENERS}: joined {joined:?}, away {away:?}, left \
-         {left:?}: {rate:.0} layouts a second; resident {before} kB before, {after} kB with them"
+        "spread between the first and last of {LISTENERS} listeners: joined {joined:?}, away \
+         {away:?}, left {left:?} ({rate:.0} layouts/s); RSS {before} kB before, {after} kB with \
+         listeners"
     );
     for saw in saw {
-        assert!(saw.joined < saw.away && saw.away < saw.left, "in order");
+        assert!(saw.joined < saw.away && saw.away < saw.left, "events are out of order");
     }
-    // A thousand connections may cost something, and not without bound.
+    // Memory use for a thousand connections must be bounded.
     assert!(after < before + 200_000, "{before} kB before, {after} kB with the listeners");
 }

@@ -1,4 +1,4 @@
-//! The command line, at a real node.
+//! CLI commands run against real nodes.
 
 use std::io::Read as _;
 use std::net::TcpListener;
@@ -11,7 +11,7 @@ fn data(node: &Node) -> String {
 }
 
 #[test]
-fn the_status_table_shows_every_server_with_what_it_is() {
+fn status_table_shows_every_server_and_its_attributes() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(3);
     nodes.iter_mut().for_each(Node::start);
@@ -34,7 +34,7 @@ fn the_status_table_shows_every_server_with_what_it_is() {
 }
 
 #[test]
-fn servers_change_their_role_and_registration_and_are_removed_by_command() {
+fn server_commands_change_role_and_registration_and_remove_servers() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(3);
     nodes.iter_mut().for_each(Node::start);
@@ -46,34 +46,34 @@ fn servers_change_their_role_and_registration_and_are_removed_by_command() {
     let is_replica = |v: &quorate_tests::View| {
         v.server("n3").is_some_and(|s| s.role == "replica" && !s.voter) && v.quorum.voters == 2
     };
-    lab.until(&nodes[1], "has a replica that does not vote", is_replica);
+    lab.until(&nodes[1], "has a non-voting replica", is_replica);
     let (code, said) = run(&["set-role", "n3", "master"]);
     assert_eq!(code, 0, "{said}");
     lab.until(&nodes[1], "has three voters", |v| v.quorum.voters == 3);
     let (code, said) = run(&["set-dynamic", "n3"]);
     assert_eq!(code, 0, "{said}");
-    lab.until(&nodes[1], "knows it", |v| {
+    lab.until(&nodes[1], "shows n3 as dynamic", |v| {
         v.server("n3").is_some_and(|s| s.registration == "dynamic")
     });
     let (code, said) = run(&["remove", "nobody"]);
     assert_eq!(code, 1, "{said}");
     assert!(said.contains("there is no server 'nobody'"), "{said}");
     nodes[2].kill();
-    lab.until(&nodes[0], "removed it", |v| v.servers.len() == 2 && v.quorum.voters == 2);
+    lab.until(&nodes[0], "has removed n3", |v| v.servers.len() == 2 && v.quorum.voters == 2);
     let (code, said) = run(&["remove", "n2"]);
     assert_eq!(code, 0, "{said}");
-    lab.until(&nodes[0], "is alone", |v| v.servers.len() == 1 && v.quorum.voters == 1);
+    lab.until(&nodes[0], "is the only server", |v| v.servers.len() == 1 && v.quorum.voters == 1);
 }
 
 #[test]
-fn a_lost_quorum_is_ended_by_recover_and_by_nothing_else() {
+fn recover_requires_a_stopped_node_and_confirmation_and_restores_quorum() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(3);
     nodes.iter_mut().for_each(Node::start);
     let before = lab.one_cluster(&nodes);
     let at = data(&nodes[0]);
     let (code, said) = lab.run(1, &["recover", "--unsafe", "--data", &at]);
-    assert_eq!(code, 7, "a running node is not touched: {said}");
+    assert_eq!(code, 7, "recover must refuse a running node: {said}");
     nodes.iter_mut().for_each(Node::kill);
     let (code, said) = lab.run(1, &["recover", "--data", &at]);
     assert_eq!(code, 2, "{said}");
@@ -93,7 +93,7 @@ fn a_lost_quorum_is_ended_by_recover_and_by_nothing_else() {
 }
 
 #[test]
-fn commands_that_find_no_node_say_what_to_do() {
+fn commands_suggest_a_next_step_when_no_node_is_found() {
     let lab = Lab::loopback();
     let nowhere = lab.path("nowhere").display().to_string();
     let (code, said) = lab.run(1, &["status", "--data", &nowhere]);
@@ -107,20 +107,20 @@ fn commands_that_find_no_node_say_what_to_do() {
     assert_eq!(code, 3, "{said}");
     assert!(said.contains("quorate start"), "{said}");
     let (code, said) = lab.run(1, &["stop", "--http", "http://127.0.0.1:9"]);
-    assert_eq!(code, 12, "it has no token to send: {said}");
+    assert_eq!(code, 12, "no token is available: {said}");
     assert!(said.contains("--token-file") && said.contains("--user"), "{said}");
     let (code, said) = lab.run(1, &["status", "--http", "http://127.0.0.1:9"]);
     assert_eq!(code, 3, "{said}");
 }
 
 #[test]
-fn a_node_that_is_slow_to_end_leaves_the_file_of_the_next_one() {
+fn slow_shutdown_does_not_remove_the_next_process_node_json() {
     let lab = Lab::loopback();
     let mut node = lab.node(1);
     node.start();
     lab.one_cluster([&node]);
-    let token = std::fs::read_to_string(node.data.join("admin.token")).expect("its token");
-    // The rest of this request never comes: its node waits for it a while before the process ends.
+    let token = std::fs::read_to_string(node.data.join("admin.token")).expect("the admin token");
+    // This request is never completed, which delays the node's exit.
     let begun = format!(
         "POST /db/demo/execute HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {}\r\n\
          content-type: application/json\r\ncontent-length: 100\r\n\r\n{{",
@@ -132,7 +132,7 @@ fn a_node_that_is_slow_to_end_leaves_the_file_of_the_next_one() {
     node.freeze();
     let mut next = lab.node(1);
     next.start();
-    eventually("the next one is there", Duration::from_secs(20), || next.http());
+    eventually("the next process is listening", Duration::from_secs(20), || next.http());
     node.thaw();
     assert_eq!(node.exit_code(), 0);
     drop(unanswered);
@@ -141,20 +141,20 @@ fn a_node_that_is_slow_to_end_leaves_the_file_of_the_next_one() {
 }
 
 #[test]
-fn an_unreachable_host_is_no_node_and_not_an_unknown_outcome() {
+fn unreachable_host_is_distinguished_from_an_unknown_outcome() {
     let lab = Lab::loopback();
     let stop = |address: &str| lab.run(1, &["stop", "--token", "secret", "--http", address]);
-    // No way leads there from a host that has nothing but itself.
+    // A loopback-only host has no route to this address.
     let (code, said) = stop("http://10.77.0.1:2480");
-    assert!(code == 3 && said.contains("no node answers"), "{code} {said}");
-    // This one has the request, and what it did with it nobody knows.
+    assert!(code == 3 && said.contains("cannot connect to a node"), "{code} {said}");
+    // This server reads the request and closes the connection, so the outcome is unknown.
     let there = lab.inside(1, || TcpListener::bind("127.0.0.1:0").expect("a port"));
     let address = format!("http://{}", there.local_addr().expect("an address"));
     let takes = std::thread::spawn(move || {
-        let (mut stream, _) = there.accept().expect("somebody comes");
+        let (mut stream, _) = there.accept().expect("a connection");
         let _ = stream.read(&mut [0; 4096]);
     });
     let (code, said) = stop(&address);
     assert_eq!(code, 5, "{said}");
-    takes.join().expect("it has ended");
+    takes.join().expect("the server thread finishes");
 }

@@ -1,11 +1,11 @@
-//! Changing a database while it runs: shown before it is done, refused with all that is wrong.
+//! Online changes to a database's configuration: preview, confirmation and validation.
 
 use quorate_tests::{Lab, Node, eventually};
 use serde_json::{Value, json};
 
 use super::databases::{SETTLE, data, post, sql, with_database};
 
-/// What the command says, and its exit code.
+/// Runs a command against `node`. Returns the exit code and the output.
 fn run(lab: &Lab, node: &Node, args: &[&str]) -> (i32, String) {
     lab.run(1, &[args, &["--data", &data(node)]].concat())
 }
@@ -14,13 +14,13 @@ fn view(lab: &Lab, node: &Node) -> Value {
     let (code, said) = run(lab, node, &["db", "config", "demo", "--json"]);
     assert_eq!(code, 0, "{said}");
     let mut view: Value = serde_json::from_str(&said).expect("JSON");
-    // Also what only servers have to say raises it.
+    // Ignore the version: status reports from servers also increase it.
     view["config"]["version"] = 0.into();
     view
 }
 
 #[test]
-fn a_configuration_is_shown_and_changed_while_the_database_runs_and_data_is_dropped_only_loudly() {
+fn config_changes_are_previewed_and_dropping_data_needs_confirmation() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 3);
     let node = &nodes[1];
@@ -29,26 +29,26 @@ fn a_configuration_is_shown_and_changed_while_the_database_runs_and_data_is_drop
     assert_eq!(shown["config"]["clusters"]["*"]["servers"], json!(["<NEW_NODE>"]), "{shown}");
     assert_eq!(shown["shards"]["main"]["copies"]["n3"], "ONLINE", "{shown}");
 
-    // What it says of itself, given back, changes nothing.
+    // Applying the displayed configuration is a no-op.
     let same = lab.file("same.json", &shown["config"].to_string());
     let (code, said) = run(&lab, node, &["db", "config", "demo", "--file", &same]);
     assert!(code == 0 && said.contains("nothing would change"), "{code} {said}");
 
-    // Another one: looked at, not done without a yes, then done.
+    // A real change: previewed, rejected without `--yes`, then applied.
     let changed = r#"{ "writeQuorum": "all", "clusters": {
         "notes": { "servers": ["n1", "n2"] }, "*": { "servers": ["<NEW_NODE>"] } } }"#;
     let file = lab.file("changed.json", changed);
     let change = ["db", "config", "demo", "--file", &file];
     let (code, said) = run(&lab, node, &[&change[..], &["--dry-run"]].concat());
     assert_eq!(code, 0, "{said}");
-    for part in ["writeQuorum: \"all\", before \"majority\"", "demo/notes: is new; on n1, n2"] {
+    for part in ["writeQuorum: \"all\" (was \"majority\")", "demo/notes: is new; on n1, n2"] {
         assert!(said.contains(part), "{part}: {said}");
     }
     let (code, said) = run(&lab, node, &change);
-    assert!(code == 2 && said.contains("nothing was changed: give --yes"), "{code} {said}");
+    assert!(code == 2 && said.contains("nothing was changed: pass --yes"), "{code} {said}");
     assert_eq!(view(&lab, node)["config"], shown["config"]);
     let (code, said) = run(&lab, node, &[&change[..], &["--yes"]].concat());
-    assert!(code == 0 && said.contains("done"), "{code} {said}");
+    assert!(code == 0 && said.contains("changes applied"), "{code} {said}");
     let now = view(&lab, node);
     assert_eq!(now["config"]["writeQuorum"], "all", "{now}");
     assert_eq!(now["config"]["clusters"]["notes"]["servers"], json!(["n1", "n2"]), "{now}");
@@ -57,9 +57,9 @@ fn a_configuration_is_shown_and_changed_while_the_database_runs_and_data_is_drop
         assert_eq!(code, 0, "{said}");
     }
     let (code, said) = sql(&lab, &nodes[2], "demo", "INSERT INTO t VALUES (1, 1, 1)");
-    assert_eq!(code, 0, "what was there works on: {said}");
+    assert_eq!(code, 0, "the existing shard must keep working: {said}");
 
-    // A shard that moves.
+    // Move a shard.
     let file = lab.file("moved.json", &changed.replace(r#"["n1", "n2"]"#, r#"["n3", "n2"]"#));
     let (code, said) = run(&lab, node, &["db", "config", "demo", "--file", &file, "--yes"]);
     assert_eq!(code, 0, "{said}");
@@ -72,15 +72,15 @@ fn a_configuration_is_shown_and_changed_while_the_database_runs_and_data_is_drop
         Err(now.to_string())
     });
 
-    // Leaving it out keeps it; dropping it says what is lost.
+    // Omitting a shard keeps it. Dropping it reports the data that would be lost.
     let (code, said) = run(&lab, node, &["db", "config", "demo", "--file", &same, "--yes"]);
-    assert!(code == 0 && said.contains("the shard notes is not named: it stays"), "{said}");
+    assert!(code == 0 && said.contains("shard notes is not listed, so it is kept"), "{said}");
     let drop = ["db", "config", "demo", "--drop", "notes"];
     let (code, said) = run(&lab, node, &[&drop[..], &["--dry-run"]].concat());
     assert_eq!(code, 0, "{said}");
-    assert!(said.contains("!!! demo/notes GOES WITH ITS DATA on"), "{said}");
+    assert!(said.contains("!!! demo/notes WILL BE DROPPED WITH ITS DATA on"), "{said}");
     assert!(said.contains("holds 2 rows in 1 table: n"), "{said}");
-    // Owners and places may still be moving: it is refused then, for what was looked at is no longer so.
+    // If owners or placements are still changing, the preview is stale and the drop is rejected.
     eventually("notes is dropped", SETTLE, || {
         match run(&lab, node, &[&drop[..], &["--yes"]].concat()) {
             (0, _) => Ok(()),
@@ -97,7 +97,7 @@ fn a_configuration_is_shown_and_changed_while_the_database_runs_and_data_is_drop
     over_http(node);
 }
 
-/// All that is wrong is named, and nothing is done.
+/// An invalid configuration reports every problem and changes nothing.
 fn refused(lab: &Lab, node: &Node) {
     let before = view(lab, node);
     let wrong = r#"{ "clusters": { "far": { "servers": ["nowhere"] },
@@ -107,8 +107,8 @@ fn refused(lab: &Lab, node: &Node) {
     let (code, said) = run(lab, node, &["db", "config", "demo", "--file", &file, "--yes"]);
     assert_eq!(code, 1, "{said}");
     let parts = [
-        "the shard 'far' of 'demo' is placed on nowhere only",
-        "'n2' owns the shard 'own' of 'demo' but has no place in it",
+        "the shard 'far' of 'demo' lists only servers that are not in the cluster (nowhere)",
+        "the owner 'n2' of the shard 'own' of 'demo' is not in its server list",
         "writeQuorum 3 of the shard 'much' of 'demo' can never be met",
     ];
     for part in parts {
@@ -116,14 +116,11 @@ fn refused(lab: &Lab, node: &Node) {
     }
     let broken = lab.file("broken.json", "{ \"writeQuorum\":\n \"most\" }");
     let (code, said) = run(lab, node, &["db", "config", "demo", "--file", &broken, "--yes"]);
-    assert!(
-        code == 1 && said.contains(":2: writeQuorum: \"most\" is not allowed"),
-        "{code} {said}"
-    );
+    assert!(code == 1 && said.contains(":2: writeQuorum: invalid value \"most\""), "{code} {said}");
     let (code, said) = run(lab, node, &["db", "config", "demo", "--file", "/nowhere.json"]);
     assert!(code == 2 && said.contains("/nowhere.json"), "{code} {said}");
     let (code, said) = run(lab, node, &["db", "config", "demo", "--drop", "main", "--yes"]);
-    assert!(code == 1 && said.contains("every database has the shard 'main'"), "{code} {said}");
+    assert!(code == 1 && said.contains("the shard 'main' cannot be dropped"), "{code} {said}");
     let (code, said) = run(lab, node, &["db", "config", "nothing", "--drop", "x", "--yes"]);
     assert!(code == 1 && said.contains("there is no database 'nothing'"), "{code} {said}");
     let (code, said) = run(lab, node, &["db", "config", "nothing"]);
@@ -131,33 +128,36 @@ fn refused(lab: &Lab, node: &Node) {
     assert_eq!(view(lab, node), before);
 }
 
-/// The same over HTTP: a change that would do something else than what was shown is refused.
+/// Over HTTP, a change that no longer matches its preview is rejected.
 fn over_http(node: &Node) {
-    let (code, shown) = node.get("/db/demo").expect("it answers");
+    let (code, shown) = node.get("/db/demo").expect("a response");
     assert_eq!((code, &shown["config"]["autoDeploy"]), (200, &json!(true)), "{shown}");
     let config = json!({ "autoDeploy": false }).to_string();
     let mut request = json!({ "todo": "configure", "name": "demo", "config": config });
-    let (code, would) = post(node, "/admin/db/preview", &request).expect("it answers");
+    let (code, would) = post(node, "/admin/db/preview", &request).expect("a response");
     assert_eq!((code, would["outcome"].as_str()), (200, Some("would-do")), "{would}");
     let lines = &would["moves"]["settings"];
-    assert_eq!(*lines, json!(["autoDeploy: false, before true"]), "{would}");
+    assert_eq!(*lines, json!(["autoDeploy: false (was true)"]), "{would}");
     request["shown"] = json!({ "settings": ["something else"], "shards": [] });
-    let (_, said) = post(node, "/admin/db", &request).expect("it answers");
+    let (_, said) = post(node, "/admin/db", &request).expect("a response");
     assert_eq!(said["outcome"], "refused", "{said}");
     request["shown"] = would["moves"].clone();
-    let (_, said) = post(node, "/admin/db", &request).expect("it answers");
+    let (_, said) = post(node, "/admin/db", &request).expect("a response");
     assert_eq!(said["outcome"], "done", "{said}");
-    let (code, said) = node.get("/db/nothing").expect("it answers");
+    let (code, said) = node.get("/db/nothing").expect("a response");
     assert_eq!(code, 404, "{said}");
 }
 
 #[test]
-fn a_static_owner_is_set_by_command_and_the_shard_goes_to_it() {
+fn set_owner_moves_the_shard_to_a_static_owner() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 3);
     for owner in ["n3", "n1"] {
         let (code, said) = run(&lab, &nodes[1], &["server", "set-owner", "demo", owner]);
-        assert!(code == 0 && said.contains(&format!("{owner} owns demo")), "{code} {said}");
+        assert!(
+            code == 0 && said.contains(&format!("{owner} is the static owner of demo")),
+            "{code} {said}"
+        );
         let (code, said) = run(&lab, &nodes[1], &["db", "list"]);
         assert!(code == 0 && said.contains(&format!("{owner} (static)")), "{code} {said}");
     }
@@ -166,10 +166,14 @@ fn a_static_owner_is_set_by_command_and_the_shard_goes_to_it() {
     let (_, said) = run(&lab, &nodes[1], &["db", "list"]);
     assert!(!said.contains("static"), "{said}");
     let wrong: [(&[&str], i32, &str); 5] = [
-        (&["server", "set-owner", "demo", "n9"], 1, "'n9' owns the shard 'main' of 'demo' but"),
+        (
+            &["server", "set-owner", "demo", "n9"],
+            1,
+            "the owner 'n9' of the shard 'main' of 'demo' is not in its server list",
+        ),
         (&["server", "set-owner", "demo/far", "n1"], 1, "there is no shard 'far'"),
         (&["server", "set-owner", "nothing", "n1"], 1, "there is no database 'nothing'"),
-        (&["server", "set-owner", "de.mo", "n1"], 2, "names no database"),
+        (&["server", "set-owner", "de.mo", "n1"], 2, "invalid database name"),
         (&["server", "set-owner", "demo"], 2, "<SERVER>"),
     ];
     for (args, expected, part) in wrong {
@@ -179,7 +183,7 @@ fn a_static_owner_is_set_by_command_and_the_shard_goes_to_it() {
 }
 
 #[test]
-fn a_copy_that_is_put_out_of_use_answers_nothing_until_it_is_taken_back() {
+fn offline_copy_serves_nothing_until_set_online() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 3);
     let becomes = |wanted: &str| {
@@ -189,10 +193,10 @@ fn a_copy_that_is_put_out_of_use_answers_nothing_until_it_is_taken_back() {
         });
     };
     let (code, said) = run(&lab, &nodes[0], &["server", "set-offline", "demo", "n3"]);
-    assert!(code == 0 && said.contains("the copy of demo on n3 is out of use"), "{code} {said}");
+    assert!(code == 0 && said.contains("the copy of demo on n3 is offline"), "{code} {said}");
     becomes("OFFLINE");
     let (code, said) = sql(&lab, &nodes[2], "demo", "CREATE TABLE more (a)");
-    assert_eq!(code, 0, "others answer for it: {said}");
+    assert_eq!(code, 0, "other copies must serve the request: {said}");
     let (code, said) = run(&lab, &nodes[2], &["sync", "demo"]);
     assert!(said.contains("is OFFLINE") && said.contains("set-online"), "{code} {said}");
     let wrong: [(&[&str], &str); 5] = [
@@ -200,7 +204,10 @@ fn a_copy_that_is_put_out_of_use_answers_nothing_until_it_is_taken_back() {
         (&["server", "set-offline", "demo/far", "n1"], "there is no shard 'far'"),
         (&["server", "set-offline", "nothing", "n1"], "there is no database 'nothing'"),
         (&["server", "set-offline", "demo", "n2"], ""),
-        (&["server", "set-offline", "demo", "n1"], "'n1' may hold the last whole copy"),
+        (
+            &["server", "set-offline", "demo", "n1"],
+            "'n1' may be the last master with a complete copy",
+        ),
     ];
     for (args, part) in wrong {
         let (code, said) = run(&lab, &nodes[0], args);
@@ -209,7 +216,7 @@ fn a_copy_that_is_put_out_of_use_answers_nothing_until_it_is_taken_back() {
     }
     for server in ["n2", "n3"] {
         let (code, said) = run(&lab, &nodes[1], &["server", "set-online", "demo", server]);
-        assert!(code == 0 && said.contains("is in use"), "{code} {said}");
+        assert!(code == 0 && said.contains("is enabled"), "{code} {said}");
     }
     becomes("ONLINE");
 }

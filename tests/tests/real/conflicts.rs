@@ -104,7 +104,7 @@ fn a_joining_node_archives_its_database_and_prints_a_restore_command_that_works(
 }
 
 #[test]
-fn of_two_single_servers_only_the_one_started_with_join_gives_way() {
+fn only_the_single_server_started_with_join_archives_its_data() {
     let lab = Lab::loopback();
     let mut nodes = cluster(&lab, 1);
     create(&lab, &nodes[0], "demo", 1);
@@ -157,7 +157,7 @@ fn empty_tables_or_the_opt_out_leave_a_split_that_the_suggested_command_resolves
 }
 
 #[test]
-fn a_never_written_database_gives_way_to_a_single_server_with_data() {
+fn unwritten_database_is_replaced_by_a_single_server_with_data() {
     let lab = Lab::loopback();
     let mut nodes = cluster(&lab, 2);
     run(&lab, &nodes[0], &["db", "create", "demo"]);

@@ -1,5 +1,5 @@
-//! Full copies on real processes: a copy that is gone or damaged comes from another server, while
-//! writes go on, and nothing is put aside before its successor is whole.
+//! Full sync: a missing or corrupt copy is fetched from another server while writes continue, and
+//! the old copy is archived only after its replacement is complete.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::databases::{SETTLE, data, equal, post, with_database};
 
-/// Some megabytes of rows.
+/// Inserts `count` rows of 2 kB, with ids starting at `from`.
 fn fill(node: &Node, from: i64, count: i64) {
     let rows: Vec<serde_json::Value> = (from..from + count)
         .map(|id| {
@@ -35,7 +35,7 @@ fn with_rows(lab: &Lab, count: i64) -> Vec<Node> {
 /// The directories of the copies in a node's data directory.
 fn generations(node: &Node) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for shard in std::fs::read_dir(node.data.join("shards")).expect("it has shards") {
+    for shard in std::fs::read_dir(node.data.join("shards")).expect("the shards directory exists") {
         for copy in std::fs::read_dir(shard.expect("listed").path()).expect("a directory") {
             found.push(copy.expect("listed").path());
         }
@@ -50,7 +50,7 @@ fn backups(node: &Node) -> Vec<PathBuf> {
     listed.map(|entry| entry.expect("listed").path()).collect()
 }
 
-/// All three copies are online and say the same.
+/// Waits until all three copies are online and have `rows` rows.
 fn whole(lab: &Lab, nodes: &[Node], rows: i64) {
     eventually("all copies are online", SETTLE, || {
         let (_, list) = lab.run(1, &["db", "list", "--data", &data(&nodes[0])]);
@@ -71,11 +71,11 @@ fn whole(lab: &Lab, nodes: &[Node], rows: i64) {
 }
 
 #[test]
-fn a_copy_that_is_gone_or_damaged_comes_from_another_server_while_writes_go_on() {
+fn missing_or_corrupt_copy_is_replaced_while_writes_continue() {
     let lab = Lab::loopback();
     let mut nodes = with_rows(&lab, 2000);
     whole(&lab, &nodes, 2000);
-    // Gone.
+    // A missing copy.
     assert_eq!(nodes[2].stop(), 0);
     for copy in generations(&nodes[2]) {
         std::fs::remove_dir_all(copy).expect("removed");
@@ -84,9 +84,9 @@ fn a_copy_that_is_gone_or_damaged_comes_from_another_server_while_writes_go_on()
     fill(&nodes[0], 2000, 500);
     whole(&lab, &nodes, 2500);
     let log = nodes[2].log();
-    assert!(log.contains("the database file is not there"), "{log}");
-    assert!(backups(&nodes[2]).is_empty(), "there was nothing to put away");
-    // Damaged: what it was is put away, not removed.
+    assert!(log.contains("the database file is missing"), "{log}");
+    assert!(backups(&nodes[2]).is_empty(), "a missing copy leaves nothing to archive");
+    // A corrupt copy is archived, not deleted.
     assert_eq!(nodes[2].stop(), 0);
     let live = generations(&nodes[2]);
     assert_eq!(live.len(), 1, "{live:?}");
@@ -94,7 +94,7 @@ fn a_copy_that_is_gone_or_damaged_comes_from_another_server_while_writes_go_on()
     nodes[2].start();
     fill(&nodes[1], 2500, 500);
     whole(&lab, &nodes, 3000);
-    eventually("the old copy is put away", Duration::from_secs(10), || {
+    eventually("the old copy is archived", Duration::from_secs(10), || {
         let (kept, live) = (backups(&nodes[2]), generations(&nodes[2]));
         if kept.len() == 1 && live.len() == 1 { Ok(()) } else { Err(format!("{kept:?} {live:?}")) }
     });
@@ -104,13 +104,13 @@ fn a_copy_that_is_gone_or_damaged_comes_from_another_server_while_writes_go_on()
 }
 
 #[test]
-fn a_file_of_another_database_in_the_place_of_a_copy_is_not_taken_for_it() {
+fn file_of_another_database_is_not_accepted_as_a_copy() {
     let lab = Lab::loopback();
     let mut nodes = with_rows(&lab, 500);
     whole(&lab, &nodes, 500);
     let (code, said) = lab.run(1, &["db", "create", "other", "--data", &data(&nodes[0])]);
     assert_eq!(code, 0, "{said}");
-    // The same table, and more rows: only what the file says of itself tells it from the right one.
+    // Same schema, more rows: only the file's metadata distinguishes it from the correct one.
     for sql in [
         "CREATE TABLE big (id INTEGER PRIMARY KEY, v TEXT)",
         "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 900) \
@@ -129,25 +129,25 @@ fn a_file_of_another_database_in_the_place_of_a_copy_is_not_taken_for_it() {
     assert!(demo.ends_with("shards/1/1") && other.ends_with("shards/2/1"), "{live:?}");
     std::fs::remove_dir_all(demo).expect("removed");
     std::fs::create_dir(demo).expect("made");
-    for file in std::fs::read_dir(other).expect("it is there") {
+    for file in std::fs::read_dir(other).expect("the directory exists") {
         let file = file.expect("listed");
         std::fs::copy(file.path(), demo.join(file.file_name())).expect("copied");
     }
     nodes[2].start();
-    eventually("another copy takes its place", SETTLE, || {
+    eventually("the wrong file is archived and replaced", SETTLE, || {
         let (kept, live) = (backups(&nodes[2]), generations(&nodes[2]));
         if kept.len() == 1 && live.len() == 2 { Ok(()) } else { Err(format!("{kept:?} {live:?}")) }
     });
     let log = nodes[2].log();
-    assert!(log.contains("the database file is a copy of another shard: it holds log 2"), "{log}");
+    assert!(log.contains("the database file belongs to a different shard: found log 2"), "{log}");
     equal(&nodes, &std::collections::BTreeSet::new());
     let sql = json!({ "sql": "SELECT count(*) FROM big" });
-    let (_, body) = post(&nodes[2], "/db/demo/query", &sql).expect("it answers");
+    let (_, body) = post(&nodes[2], "/db/demo/query", &sql).expect("a response");
     assert_eq!(body["results"][0]["rows"][0], json!([500]));
 }
 
 #[test]
-fn a_whole_copy_is_fetched_by_command_and_a_backup_is_an_ordinary_database() {
+fn sync_command_forces_a_full_sync_and_backup_writes_a_sqlite_file() {
     let lab = Lab::loopback();
     let nodes = with_rows(&lab, 500);
     whole(&lab, &nodes, 500);
@@ -160,8 +160,8 @@ fn a_whole_copy_is_fetched_by_command_and_a_backup_is_an_ordinary_database() {
     assert_eq!(generations(&nodes[1]).len(), 1);
     let (code, said) = lab.run(1, &["sync", "demo", "--full", "--force", "--data", &of]);
     assert_eq!(code, 0, "{said}");
-    assert!(said.contains("copied whole"), "{said}");
-    eventually("the old copy is put away", Duration::from_secs(10), || {
+    assert!(said.contains("starting a full sync"), "{said}");
+    eventually("the old copy is archived", Duration::from_secs(10), || {
         let (kept, live) = (backups(&nodes[1]), generations(&nodes[1]));
         if kept.len() == 1 && live.len() == 1 { Ok(()) } else { Err(format!("{kept:?} {live:?}")) }
     });
@@ -172,17 +172,17 @@ fn a_whole_copy_is_fetched_by_command_and_a_backup_is_an_ordinary_database() {
     assert!(code != 0 && said.contains("there is no database 'other'"), "{code} {said}");
     let (code, said) = lab.run(1, &["sync", "demo", "--shard", "no", "--data", &of]);
     assert!(code != 0 && said.contains("no shard 'no'"), "{code} {said}");
-    let (code, said) = post(&nodes[1], "/db/demo/sync?shard=no", &json!({})).expect("it answers");
+    let (code, said) = post(&nodes[1], "/db/demo/sync?shard=no", &json!({})).expect("a response");
     assert!(code == 404 && said.to_string().contains("no shard 'no'"), "{code} {said}");
-    // A backup, and what it refuses.
+    // Backups, and their error cases.
     let file = lab.path("demo.sqlite").display().to_string();
     let (code, said) = lab.run(1, &["backup", "demo", &file, "--data", &of]);
     assert!(code == 0 && !said.contains("warning"), "{code} {said}");
-    let head = std::fs::read(&file).expect("it is written");
+    let head = std::fs::read(&file).expect("the backup exists");
     assert!(head.starts_with(b"SQLite format 3\0"), "{} bytes", head.len());
     assert!(head.len() > 500 * 2000, "{} bytes", head.len());
     let (code, said) = lab.run(1, &["backup", "demo", &file, "--data", &of]);
-    assert!(code == 2 && said.contains("is there already"), "{code} {said}");
+    assert!(code == 2 && said.contains("already exists"), "{code} {said}");
     let (code, said) = lab.run(1, &["backup", "other", "x.sqlite", "--data", &of]);
     assert!(code != 0 && said.contains("there is no database 'other'"), "{code} {said}");
     let (code, said) = lab.run(1, &["backup", "demo/no", "x.sqlite", "--data", &of]);

@@ -1,9 +1,9 @@
-//! `kill -9` of donor, receiver, owner and coordinator at random moments of writes, deltas, full
-//! copies and swaps: whatever was acknowledged is there once on every copy, all copies are equal, and
-//! there is a whole copy on every disk at every moment.
+//! Sends `SIGKILL` to the donor, receiver, owner or coordinator at random points during writes,
+//! delta syncs, full syncs and copy swaps. Checks that every acknowledged write is on every copy
+//! exactly once, that all copies are equal, and that a crash always leaves a complete copy on disk.
 //!
-//! Ten rounds in every run of the tests. More: `CRASH_ROUNDS=200 cargo test --release -p quorate-tests
-//! --test real crashes`; `CRASH_SEED` for other moments.
+//! The default is ten rounds. For more, run `CRASH_ROUNDS=200 tests/system.sh crashes`.
+//! `CRASH_SEED` changes the timing.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -17,12 +17,12 @@ use serde_json::json;
 
 use super::databases::{create_big_table, data, ids, with_database};
 
-/// Everything has to be well again in this time after a round.
+/// The timeout for recovery after each round.
 const WELL: Duration = Duration::from_secs(60);
-/// Thousands of rows of some size in the database, so that a whole copy takes its time.
+/// The database size in thousands of rows, large enough for a kill to interrupt a full sync.
 const THOUSANDS: usize = 8;
 
-/// A small generator (splitmix64): the rounds are the same for the same seed, as far as processes are.
+/// A splitmix64 generator. A seed fixes the choices, but not process scheduling.
 struct Dice(u64);
 
 impl Dice {
@@ -38,17 +38,17 @@ impl Dice {
     }
 }
 
-/// What the writers have been told.
+/// The outcomes of all writes, shared by the writer threads.
 #[derive(Default)]
 struct Told {
     next: AtomicI64,
     acknowledged: Mutex<BTreeSet<i64>>,
-    /// Refused for good: these must not be there.
+    /// Ids whose write was reported as not applied. They must not appear in any copy.
     refused: Mutex<BTreeSet<i64>>,
     over: AtomicBool,
 }
 
-/// Writes rows through one node after the other; an id is used once, whatever comes of it.
+/// Inserts rows until stopped, moving to the next node after an error. Each id is tried only once.
 fn write(doors: &[Door], first: usize, told: &Told) {
     let mut at = first;
     while !told.over.load(Ordering::Relaxed) {
@@ -56,12 +56,12 @@ fn write(doors: &[Door], first: usize, told: &Told) {
         let body = json!({ "sql": "INSERT INTO t VALUES (?, 0, 0)", "args": [id] });
         match doors[at % doors.len()].post("/db/demo/execute", &body) {
             Ok((200, _)) => {
-                told.acknowledged.lock().expect("sound").insert(id);
+                told.acknowledged.lock().expect("not poisoned").insert(id);
             }
             Ok((code, answer)) => {
                 assert!(code == 503 || code == 504, "{code}: {answer}");
                 if answer["outcome"] == "nothing-done" {
-                    told.refused.lock().expect("sound").insert(id);
+                    told.refused.lock().expect("not poisoned").insert(id);
                 }
                 at += 1;
                 thread::sleep(Duration::from_millis(20));
@@ -74,7 +74,7 @@ fn write(doors: &[Door], first: usize, told: &Told) {
     }
 }
 
-/// The directories of copies that are whole by their names.
+/// The directories of installed copies, which have purely numeric names.
 fn generations(node: &Node) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let Ok(shards) = std::fs::read_dir(node.data.join("shards")) else { return found };
@@ -88,15 +88,15 @@ fn generations(node: &Node) -> Vec<PathBuf> {
     found
 }
 
-/// A process that has just been killed leaves a whole copy.
+/// Asserts that a node that was just killed has an intact copy on disk.
 fn has_whole_copy(node: &Node, round: u64) {
     let whole = generations(node).into_iter().any(|dir| {
         let file = dir.join("copy.sqlite");
-        let connection = rusqlite::Connection::open(file).expect("it can be opened");
+        let connection = rusqlite::Connection::open(file).expect("the copy opens");
         let check = connection.query_row("PRAGMA quick_check", [], |row| row.get::<_, String>(0));
         check.is_ok_and(|said| said == "ok")
     });
-    assert!(whole, "round {round}: {} has no whole copy: {:?}", node.name, generations(node));
+    assert!(whole, "round {round}: {} has no intact copy: {:?}", node.name, generations(node));
 }
 
 fn owner(nodes: &[Node]) -> Option<usize> {
@@ -111,7 +111,7 @@ fn coordinator(nodes: &[Node]) -> Option<usize> {
     nodes.iter().position(|node| node.name == name)
 }
 
-/// Whoever gives a copy at the moment.
+/// The node that is currently sending a snapshot to `receiver`.
 fn donor(nodes: &[Node], receiver: usize) -> Option<usize> {
     let (_, copies) = nodes[receiver].get("/db/demo/copies").ok()?;
     let copies = copies.as_array()?;
@@ -128,23 +128,30 @@ fn well(lab: &Lab, nodes: &[Node], round: u64) {
 }
 
 fn check(lab: &Lab, nodes: &[Node], told: &Told, round: u64) {
-    let acknowledged = told.acknowledged.lock().expect("sound").clone();
-    let refused = told.refused.lock().expect("sound").clone();
+    let acknowledged = told.acknowledged.lock().expect("not poisoned").clone();
+    let refused = told.refused.lock().expect("not poisoned").clone();
     for node in nodes {
-        eventually(&format!("round {round}: {} has all", node.name), WELL, || {
-            let held = ids(node)?;
-            let undead: Vec<_> = held.intersection(&refused).collect();
-            assert!(undead.is_empty(), "round {round}: refused, and done: {undead:?}");
-            let missing: Vec<_> = acknowledged.difference(&held).take(5).collect();
-            if missing.is_empty() {
-                Ok(())
-            } else {
-                Err(format!("{} rows, without {missing:?}", held.len()))
-            }
-        });
+        eventually(
+            &format!("round {round}: {} has all acknowledged rows", node.name),
+            WELL,
+            || {
+                let held = ids(node)?;
+                let undead: Vec<_> = held.intersection(&refused).collect();
+                assert!(
+                    undead.is_empty(),
+                    "round {round}: rejected writes were applied: {undead:?}"
+                );
+                let missing: Vec<_> = acknowledged.difference(&held).take(5).collect();
+                if missing.is_empty() {
+                    Ok(())
+                } else {
+                    Err(format!("{} rows, missing {missing:?}", held.len()))
+                }
+            },
+        );
     }
     let of = data(&nodes[0]);
-    // The configuration may call a copy ONLINE for a moment that is not there any more.
+    // The cluster configuration may briefly show a deleted copy as ONLINE, so retry.
     eventually(&format!("round {round}: all copies are equal"), WELL, || {
         let (code, said) = lab.run(1, &["verify", "demo", "--data", &of]);
         assert!(!said.contains("DIFFERENT"), "round {round}: {said}");
@@ -152,7 +159,8 @@ fn check(lab: &Lab, nodes: &[Node], told: &Told, round: u64) {
     });
 }
 
-/// Kills one, leaves it down for a while, and starts it again.
+/// Kills `victim` and restarts it after `down_ms`. Unless it is `may_lack`, it must have an intact
+/// copy.
 fn crash(nodes: &mut [Node], victim: usize, down_ms: u64, round: u64, may_lack: Option<usize>) {
     nodes[victim].kill();
     if may_lack != Some(victim) {
@@ -163,7 +171,7 @@ fn crash(nodes: &mut [Node], victim: usize, down_ms: u64, round: u64, may_lack: 
 }
 
 #[test]
-fn killed_at_any_moment_nothing_acknowledged_is_lost_and_a_whole_copy_is_on_every_disk() {
+fn random_kills_lose_no_acknowledged_write_and_leave_an_intact_copy() {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse().ok());
     let rounds: u64 = number("CRASH_ROUNDS").unwrap_or(10);
     let mut dice = Dice(number("CRASH_SEED").unwrap_or(7));
@@ -187,17 +195,19 @@ fn killed_at_any_moment_nothing_acknowledged_is_lost_and_a_whole_copy_is_on_ever
         well(&lab, &nodes, round);
         check(&lab, &nodes, &told, round);
     }
-    let (acknowledged, refused) =
-        (told.acknowledged.lock().expect("sound").len(), told.refused.lock().expect("sound").len());
-    println!("{rounds} rounds: {acknowledged} writes acknowledged, {refused} refused");
+    let (acknowledged, refused) = (
+        told.acknowledged.lock().expect("not poisoned").len(),
+        told.refused.lock().expect("not poisoned").len(),
+    );
+    println!("{rounds} rounds: {acknowledged} writes acknowledged, {refused} rejected");
     assert!(acknowledged as u64 > 50 * rounds, "{acknowledged}");
 }
 
-/// What happens in one round.
+/// Injects the faults of one round.
 fn play(nodes: &mut [Node], dice: &mut Dice, round: u64) {
     let any = usize::try_from(dice.roll(3)).expect("small");
     match round % 5 {
-        // Writes: the owner, or the coordinator, or anybody.
+        // During writes: kill the owner, the coordinator or a random node.
         0 => {
             let victim = match dice.roll(3) {
                 0 => owner(nodes),
@@ -207,7 +217,7 @@ fn play(nodes: &mut [Node], dice: &mut Dice, round: u64) {
             let down = dice.roll(1500);
             crash(nodes, victim.unwrap_or(any), down, round, None);
         }
-        // A delta: one is away, comes back, and is killed again while it catches up, or the owner is.
+        // During a delta sync: restart a node, then kill it or the owner while it catches up.
         1 => {
             let down = 500 + dice.roll(1500);
             crash(nodes, any, down, round, None);
@@ -216,12 +226,12 @@ fn play(nodes: &mut [Node], dice: &mut Dice, round: u64) {
             let down = dice.roll(500);
             crash(nodes, victim.unwrap_or(any), down, round, None);
         }
-        // A whole copy: the file of one is gone; it, or whoever gives it, is killed meanwhile.
+        // During a full sync: delete a node's copy, then kill that node or its donor.
         2 | 3 => {
             nodes[any].kill();
             has_whole_copy(&nodes[any], round);
             for dir in generations(&nodes[any]) {
-                std::fs::remove_dir_all(dir).expect("it is removed");
+                std::fs::remove_dir_all(dir).expect("the copy is removed");
             }
             nodes[any].start();
             dice.pause(1200);
@@ -229,7 +239,7 @@ fn play(nodes: &mut [Node], dice: &mut Dice, round: u64) {
             let down = dice.roll(500);
             crash(nodes, victim.unwrap_or(any), down, round, Some(any));
         }
-        // The swap of a copy that is whole for another.
+        // While a healthy copy is being replaced by a forced full sync.
         _ => {
             let body = json!({ "full": true, "force": true });
             let answer = Door::to(&nodes[any]).post("/db/demo/sync", &body);

@@ -1,4 +1,4 @@
-//! Databases on real processes: made on one, written through any, kept by all.
+//! Creating, writing and replicating databases, and helpers shared by the other system tests.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,18 +8,18 @@ use serde_json::{Value, json};
 
 pub(super) const SETTLE: Duration = Duration::from_secs(30);
 
-/// A cluster of `count` with the database `demo` and a table in it.
+/// Starts a cluster of `count` nodes with the database `demo` and its table `t`.
 pub(super) fn with_database(lab: &Lab, count: usize) -> Vec<Node> {
     with_database_on(lab, lab.nodes(count))
 }
 
-/// These start, and become the cluster.
+/// Like [`with_database`], using the given nodes.
 pub(super) fn with_database_on(lab: &Lab, mut nodes: Vec<Node>) -> Vec<Node> {
     let count = nodes.len();
     nodes.iter_mut().for_each(Node::start);
     lab.one_cluster(&nodes);
-    // A coordinator that was held up for a moment may leave it open whether it is done.
-    eventually("the database is made", SETTLE, || {
+    // If the coordinator stalls briefly, the outcome can be unknown (exit code 5), so retry.
+    eventually("the database is created", SETTLE, || {
         let create = ["db", "create", "demo", "--data", &data(&nodes[count - 1])];
         match lab.run(count, &create) {
             (0, _) => Ok(()),
@@ -52,7 +52,7 @@ pub(super) fn create_big_table(node: &Node, thousands: usize) {
     }
 }
 
-/// All copies are the same, by content.
+/// Waits until `quorate verify` reports that all copies have equal content.
 #[track_caller]
 pub(super) fn verified(lab: &Lab, node: &Node, database: &str) {
     eventually(&format!("all copies of {database} are equal"), SETTLE, || {
@@ -63,7 +63,8 @@ pub(super) fn verified(lab: &Lab, node: &Node, database: &str) {
     });
 }
 
-/// Whether a row was refused because it is there: it was written before, though nobody could say so.
+/// Whether an insert failed as a duplicate, meaning that an earlier attempt with an unknown outcome
+/// was applied.
 pub(super) fn is_there(said: &Value) -> bool {
     said["error"].as_str().is_some_and(|error| error.contains("UNIQUE"))
 }
@@ -76,7 +77,7 @@ pub(super) fn sql(lab: &Lab, node: &Node, database: &str, statement: &str) -> (i
     lab.run(1, &["sql", database, statement, "--data", &data(node)])
 }
 
-/// What HTTP answers to a transaction: the code, and the body.
+/// Posts JSON with the admin token on a new connection. Returns the status code and the body.
 pub(super) fn post(node: &Node, path: &str, body: &Value) -> Result<(u16, Value), String> {
     let token =
         std::fs::read_to_string(node.data.join("admin.token")).map_err(|e| e.to_string())?;
@@ -88,14 +89,18 @@ pub(super) fn post(node: &Node, path: &str, body: &Value) -> Result<(u16, Value)
     );
     let answer = node.exchange(request.as_bytes(), Duration::from_secs(20))?;
     let (head, body) = answer.split_once("\r\n\r\n").ok_or("no answer")?;
-    let code = head.split(' ').nth(1).and_then(|code| code.parse().ok()).ok_or("no code")?;
+    let code = head
+        .split(' ')
+        .nth(1)
+        .and_then(|code| code.parse().ok())
+        .ok_or("invalid HTTP status line")?;
     Ok((code, serde_json::from_str(body).unwrap_or(Value::Null)))
 }
 
-/// Ids that are asked for in one request.
+/// The page size used by [`ids`].
 const IDS_AT_ONCE: usize = 50_000;
 
-/// The rows that the node's own copy has.
+/// Runs a query on `demo` at `node` and returns the rows.
 pub(super) fn rows(node: &Node, statement: &str) -> Result<Vec<Value>, String> {
     let (code, body) = post(node, "/db/demo/query", &json!({ "sql": statement }))?;
     if code != 200 {
@@ -104,7 +109,7 @@ pub(super) fn rows(node: &Node, statement: &str) -> Result<Vec<Value>, String> {
     Ok(body["results"][0]["rows"].as_array().cloned().unwrap_or_default())
 }
 
-/// All that the node's own copy has, asked for in parts: an answer is bounded.
+/// All ids in table `t` at `node`, fetched in pages because response size is limited.
 pub(super) fn ids(node: &Node) -> Result<BTreeSet<i64>, String> {
     let mut all = BTreeSet::new();
     let mut last = i64::MIN;
@@ -112,7 +117,7 @@ pub(super) fn ids(node: &Node) -> Result<BTreeSet<i64>, String> {
         let sql = format!("SELECT id FROM t WHERE id > {last} ORDER BY id LIMIT {IDS_AT_ONCE}");
         let part: Vec<i64> = rows(node, &sql)?.iter().filter_map(|row| row[0].as_i64()).collect();
         for id in &part {
-            assert!(all.insert(*id), "{}: row {id} is there twice", node.name);
+            assert!(all.insert(*id), "{}: duplicate row {id}", node.name);
         }
         match part.last() {
             Some(id) if part.len() == IDS_AT_ONCE => last = *id,
@@ -123,19 +128,19 @@ pub(super) fn ids(node: &Node) -> Result<BTreeSet<i64>, String> {
 
 pub(super) fn equal(nodes: &[Node], expected: &BTreeSet<i64>) {
     for node in nodes {
-        eventually(&format!("{} has all", node.name), SETTLE, || {
+        eventually(&format!("{} has exactly the expected rows", node.name), SETTLE, || {
             let held = ids(node)?;
             if held == *expected {
                 return Ok(());
             }
             let missing: Vec<_> = expected.difference(&held).take(5).collect();
-            Err(format!("{} rows of {}, without {missing:?}", held.len(), expected.len()))
+            Err(format!("{} of {} rows, missing {missing:?}", held.len(), expected.len()))
         });
     }
 }
 
 #[test]
-fn basic_three_servers_with_five_writers_each_and_a_hundred_records() {
+fn concurrent_writers_on_three_servers_replicate_all_rows() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 3);
     std::thread::scope(|scope| {
@@ -159,7 +164,7 @@ fn basic_three_servers_with_five_writers_each_and_a_hundred_records() {
 }
 
 #[test]
-fn a_database_created_on_one_node_appears_on_all_and_one_that_joins_later_gets_it() {
+fn database_replicates_to_all_nodes_including_a_late_joiner() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 2);
     let (code, said) = sql(&lab, &nodes[1], "demo", "INSERT INTO t VALUES (1, 1, 1)");
@@ -174,9 +179,13 @@ fn a_database_created_on_one_node_appears_on_all_and_one_that_joins_later_gets_i
     });
     let (code, said) = lab.run(1, &["db", "drop", "demo", "--data", &data(&nodes[2])]);
     assert_eq!(code, 0, "{said}");
-    eventually("it is gone everywhere", SETTLE, || {
+    eventually("the database is dropped", SETTLE, || {
         let (code, said) = sql(&lab, &nodes[0], "demo", "SELECT 1");
-        if code == 1 && said.contains("there is no database 'demo'") { Ok(()) } else { Err(said) }
+        if code == 1 && said.contains("database 'demo' does not exist") {
+            Ok(())
+        } else {
+            Err(said)
+        }
     });
 }
 
@@ -189,11 +198,11 @@ fn start_the_dead(nodes: &mut [Node]) {
 }
 
 #[test]
-fn the_writers_server_is_killed_and_every_acknowledged_write_is_on_all() {
+fn acknowledged_writes_survive_killing_the_writers_server() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     let (mut acknowledged, mut unknown) = (BTreeSet::new(), BTreeSet::new());
-    // It goes on with the next one when its own is gone, and asks again where nothing was done.
+    // The writer fails over to the next node, and retries writes that were not applied.
     let mut at = 0;
     for id in 0..500_i64 {
         match id {
@@ -206,7 +215,7 @@ fn the_writers_server_is_killed_and_every_acknowledged_write_is_on_all() {
             _ => {}
         }
         let body = json!({ "sql": "INSERT INTO t VALUES (?, 0, 0)", "args": [id] });
-        eventually("it is done, or nobody knows", SETTLE, || {
+        eventually("the write is applied or has an unknown outcome", SETTLE, || {
             match post(&nodes[at], "/db/demo/execute", &body) {
                 Ok((200, _)) => _ = acknowledged.insert(id),
                 Ok((504, _)) => _ = unknown.insert(id),
@@ -223,45 +232,46 @@ fn the_writers_server_is_killed_and_every_acknowledged_write_is_on_all() {
     assert!(unknown.len() <= 2, "{unknown:?}");
     assert_eq!(acknowledged.len() + unknown.len(), 500);
     start_the_dead(&mut nodes);
-    let reference = eventually("the writer's node answers", SETTLE, || ids(&nodes[at]));
+    let reference = eventually("the writer's node responds", SETTLE, || ids(&nodes[at]));
     let lost: Vec<_> = acknowledged.difference(&reference).collect();
-    assert!(lost.is_empty(), "acknowledged and not there: {lost:?}");
+    assert!(lost.is_empty(), "acknowledged writes were lost: {lost:?}");
     equal(&nodes, &reference);
 }
 
 #[test]
-fn two_of_three_down_refuses_and_names_the_missing_and_a_staged_restart_recovers() {
+fn quorum_loss_names_the_missing_servers_and_a_staged_restart_recovers() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     let (code, said) = sql(&lab, &nodes[0], "demo", "INSERT INTO t VALUES (1, 1, 1)");
     assert_eq!(code, 0, "{said}");
     nodes[1].kill();
     nodes[2].kill();
-    // What it takes before it knows that they are gone may be done or not: so it says.
+    // Until the node notices the failures, it accepts writes and reports an unknown outcome.
     let body = json!({ "sql": "INSERT OR REPLACE INTO t VALUES (2, 2, 2)", "timeout_ms": 2000 });
-    let said =
-        eventually("it refuses", SETTLE, || match post(&nodes[0], "/db/demo/execute", &body)? {
+    let said = eventually("the write is rejected", SETTLE, || {
+        match post(&nodes[0], "/db/demo/execute", &body)? {
             (503, said) => Ok(said),
             (504, said) if said["outcome"] == "unknown" => Err(said.to_string()),
             other => panic!("{other:?}"),
-        });
+        }
+    });
     let error = said["error"].as_str().unwrap_or_default();
     assert!(error.contains("n2") && error.contains("n3"), "{said}");
     assert_eq!(said["outcome"], "nothing-done");
     nodes[2].start();
-    eventually("two of three write", SETTLE, || {
+    eventually("writes succeed with two of three nodes", SETTLE, || {
         let (code, said) =
             sql(&lab, &nodes[2], "demo", "INSERT OR REPLACE INTO t VALUES (3, 3, 3)");
         if code == 0 { Ok(()) } else { Err(said) }
     });
     nodes[1].start();
-    let held = eventually("the one that wrote answers", SETTLE, || ids(&nodes[2]));
+    let held = eventually("the writer's node responds", SETTLE, || ids(&nodes[2]));
     assert!(held.is_superset(&[1, 3].into()), "{held:?}");
     equal(&nodes, &held);
 }
 
 #[test]
-fn each_shard_is_a_file_only_where_it_belongs_and_works_while_its_holders_are_there() {
+fn shards_are_stored_only_on_their_servers_and_fail_independently() {
     let lab = Lab::loopback();
     let mut nodes: Vec<Node> = ["usa", "europe", "china"].map(|name| lab.named(name, 1)).into();
     nodes.iter_mut().for_each(Node::start);
@@ -286,7 +296,7 @@ fn each_shard_is_a_file_only_where_it_belongs_and_works_while_its_holders_are_th
     }
     let files =
         |node: &Node| std::fs::read_dir(node.data.join("shards")).map_or(0, Iterator::count);
-    // `main` is everywhere besides.
+    // In addition, every server has `main`.
     let expected = [3, 4, 2];
     for (node, expected) in nodes.iter().zip(expected) {
         eventually(&format!("{} has {expected} files", node.name), SETTLE, || match files(node) {
@@ -297,7 +307,7 @@ fn each_shard_is_a_file_only_where_it_belongs_and_works_while_its_holders_are_th
     nodes[1].kill();
     let body = json!({ "sql": "INSERT INTO c VALUES (1)", "timeout_ms": 3000 });
     let path = |shard: &str| format!("/db/world/execute?shard={shard}");
-    // What was sent before the end of the connection was noticed has no known outcome.
+    // A write forwarded before the disconnect is noticed has an unknown outcome.
     let ask = || match post(&nodes[0], &path("client_europe"), &body)? {
         (504, said) => Err(said.to_string()),
         told => Ok(told),
@@ -305,7 +315,7 @@ fn each_shard_is_a_file_only_where_it_belongs_and_works_while_its_holders_are_th
     let (code, said) = eventually("the lost connection is noticed", SETTLE, ask);
     assert_eq!(code, 503, "{said}");
     assert!(said["error"].as_str().is_some_and(|e| e.contains("europe")), "{said}");
-    eventually("it is said without being asked for", SETTLE, || {
+    eventually("the status reports the unavailable shard", SETTLE, || {
         let (_, said) = lab.run(1, &["status", "--data", &data(&nodes[0])]);
         let told = said.lines().filter(|line| line.contains("UNSERVED")).collect::<Vec<_>>();
         match told[..] {
@@ -314,10 +324,10 @@ fn each_shard_is_a_file_only_where_it_belongs_and_works_while_its_holders_are_th
         }
     });
     let body = json!({ "sql": "INSERT INTO c VALUES (1)" });
-    let (code, said) = post(&nodes[0], &path("client_china"), &body).expect("it answers");
-    assert_eq!(code, 200, "the others work: {said}");
+    let (code, said) = post(&nodes[0], &path("client_china"), &body).expect("a response");
+    assert_eq!(code, 200, "other shards must keep working: {said}");
     nodes[1].start();
-    eventually("it is intact", SETTLE, || {
+    eventually("the shard accepts writes again", SETTLE, || {
         let (code, said) = post(&nodes[0], &path("client_europe"), &body)?;
         if code == 200 { Ok(()) } else { Err(said.to_string()) }
     });
@@ -327,7 +337,7 @@ fn each_shard_is_a_file_only_where_it_belongs_and_works_while_its_holders_are_th
 }
 
 #[test]
-fn a_database_that_is_made_without_rules_has_those_of_the_nodes_file() {
+fn new_database_defaults_to_the_nodes_db_config() {
     let lab = Lab::loopback();
     let file = lab.file("default.json", r#"{ "writeQuorum": "all", "readQuorum": 1 }"#);
     let mut node = lab.node(1).with(["--db-config", &file]);
@@ -341,7 +351,7 @@ fn a_database_that_is_made_without_rules_has_those_of_the_nodes_file() {
 }
 
 #[test]
-fn what_sql_gets_wrong_is_named_and_nothing_is_left_of_it() {
+fn failed_sql_reports_the_error_and_changes_nothing() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 1);
     let at = data(&nodes[0]);
@@ -356,9 +366,9 @@ fn what_sql_gets_wrong_is_named_and_nothing_is_left_of_it() {
         (&["sql", "demo", "SELECT * FROM nowhere"], 1, "no such table: nowhere"),
         (&["sql", "demo", "VACUUM"], 1, "VACUUM"),
         (&["sql", "demo", "INSERT INTO t VALUES (9,9,9)", "--query"], 1, "read"),
-        (&["sql", "nothing", "SELECT 1"], 1, "there is no database 'nothing'"),
+        (&["sql", "nothing", "SELECT 1"], 1, "database 'nothing' does not exist"),
         (&["sql", "demo/nothing", "SELECT 1"], 1, "has no shard 'nothing'"),
-        (&["sql", "../demo", "SELECT 1"], 2, "names no database"),
+        (&["sql", "../demo", "SELECT 1"], 2, "invalid database name"),
     ];
     for (args, expected, part) in wrong {
         let (code, said) = run(args);

@@ -50,7 +50,7 @@ fn default_nodes_form_a_cluster_without_sending_a_packet_off_the_host() {
 }
 
 #[test]
-fn a_node_on_loopback_says_why_it_cannot_reach_another_host() {
+fn loopback_node_logs_why_it_cannot_reach_another_host() {
     let lab = Lab::wired(1);
     let config = r#"<hazelcast><network><join><multicast enabled="false"/>
         <tcp-ip enabled="true"><member>10.77.0.2:2434</member></tcp-ip>
@@ -88,7 +88,7 @@ fn a_password_spans_hosts_and_can_be_changed_node_by_node() {
 
     let mut outdated = default_node(&lab, 4, 3);
     outdated.start_with(&["--password-file", &lab.file("old", "old secret\n")]);
-    lab.until(&outdated, "is refused", |view| !view.refused.is_empty());
+    lab.until(&outdated, "is rejected", |view| !view.refused.is_empty());
 }
 
 #[test]
@@ -106,10 +106,10 @@ fn users_and_the_default_password_keep_other_hosts_out_until_a_password_is_set()
     nodes[1].start();
     lab.one_cluster(&nodes[..2]);
     nodes[2].start();
-    lab.until(&nodes[2], "is told why it cannot join", |view| {
+    lab.until(&nodes[2], "reports why it cannot join", |view| {
         view.join_refused.as_ref().is_some_and(|why| why.contains("default password"))
     });
-    eventually("the cluster logs the refusal", Duration::from_secs(30), || {
+    eventually("the cluster logs the rejection", Duration::from_secs(30), || {
         let log = nodes[0].log();
         if log.contains("node not admitted") { Ok(()) } else { Err(log) }
     });
@@ -149,7 +149,7 @@ fn a_single_host_cluster_moves_to_loopback_node_by_node() {
         nodes[index].start();
         lab.one_cluster(&nodes);
     }
-    lab.until(&nodes[0], "all are on loopback", |view| {
+    lab.until(&nodes[0], "lists only loopback addresses", |view| {
         view.servers.iter().all(|server| server.address.starts_with("127.0.0.1:"))
     });
 }

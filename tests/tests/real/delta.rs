@@ -1,4 +1,4 @@
-//! Delta on real processes: whoever was away gets what it lacks from the owner's log on disk.
+//! Delta sync: a node that was down catches up from the owner's on-disk log.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::databases::{data, post, with_database};
 
-/// So many rows of some two kilobytes, 400 a transaction.
+/// Inserts `count` rows of 2 kB, 400 per transaction.
 fn fill(node: &Node, from: i64, count: i64) {
     let rows: Vec<Value> = (from..from + count)
         .map(|id| json!({ "sql": "INSERT INTO big VALUES (?, hex(randomblob(1000)))", "args": [id] }))
@@ -19,10 +19,10 @@ fn fill(node: &Node, from: i64, count: i64) {
     }
 }
 
-/// Waits until writes are taken again: whoever was killed may have owned the shard.
+/// Waits until writes succeed again, because the killed node may have been the owner.
 fn writes(node: &Node) {
     let nothing = json!({ "sql": "DELETE FROM big WHERE id < 0" });
-    eventually("writes are taken", Duration::from_secs(30), || {
+    eventually("writes are accepted", Duration::from_secs(30), || {
         match post(node, "/db/demo/execute", &nothing)? {
             (200, _) => Ok(()),
             other => Err(format!("{other:?}")),
@@ -62,7 +62,7 @@ fn log_mib(node: &Node) -> u64 {
     found.iter().filter_map(|path| path.metadata().ok()).map(|m| m.len()).sum::<u64>() >> 20
 }
 
-/// The generation of each copy in a node's data directory.
+/// The generation directories of the copies in a node's data directory.
 fn generations(node: &Node) -> Vec<PathBuf> {
     let mut found = Vec::new();
     files(node.data.join("shards"), &mut found);
@@ -88,7 +88,8 @@ fn with_rows(lab: &Lab, rows: i64) -> Vec<Node> {
     nodes
 }
 
-/// Ends one node, writes so many rows, starts it again; says how long it took to have them.
+/// Kills the third node, writes `rows` rows and restarts the node. Returns the time it takes to
+/// catch up.
 fn away(nodes: &mut [Node], from: i64, rows: i64) -> Duration {
     let before = generations(&nodes[2]);
     nodes[2].kill();
@@ -98,27 +99,27 @@ fn away(nodes: &mut [Node], from: i64, rows: i64) -> Duration {
     nodes[2].start();
     has(&nodes[2], from + rows, Duration::from_secs(120));
     let took = begun.elapsed();
-    assert_eq!(generations(&nodes[2]), before, "it is the same copy still");
+    assert_eq!(generations(&nodes[2]), before, "the copy must not be replaced");
     took
 }
 
 fn tell(nodes: &[Node], when: &str) {
     for node in nodes {
         let (resident, log) = (resident_kb(node.id()) / 1024, log_mib(node));
-        println!("{when}: {} has {resident} MiB resident, its logs take {log} MiB", node.name);
+        println!("{when}: {} has {resident} MiB resident and {log} MiB of logs", node.name);
     }
 }
 
 #[test]
-fn a_node_that_was_away_while_more_was_written_than_memory_keeps_catches_up_from_the_log() {
+fn node_catches_up_from_the_disk_log_beyond_the_in_memory_tail() {
     let lab = Lab::loopback();
     let mut nodes = with_rows(&lab, 1000);
     tell(&nodes, "before");
-    // Of the log some eight megabytes stay in memory.
+    // Only about 8 MB of the log stay in memory.
     let took = away(&mut nodes, 1000, 10_000);
-    println!("20 MB of delta in {} ms, the start of the node included", took.as_millis());
+    println!("20 MB delta sync took {} ms, including node startup", took.as_millis());
     tell(&nodes, "after");
-    // And from the disk alone, when everybody has been started again.
+    // After a restart of all nodes, the entries come from disk only.
     nodes[2].kill();
     writes(&nodes[0]);
     fill(&nodes[0], 11_000, 6000);
@@ -129,13 +130,13 @@ fn a_node_that_was_away_while_more_was_written_than_memory_keeps_catches_up_from
     }
     for node in &nodes {
         let of = node.data.join("backup/databases");
-        assert!(!of.exists(), "{}: no copy was replaced", node.name);
+        assert!(!of.exists(), "{}: a copy was replaced", node.name);
     }
 }
 
 #[test]
-#[ignore = "figures: takes minutes and 4 GB of disk"]
-fn figures_memory_after_a_gigabyte_and_the_pace_of_delta() {
+#[ignore = "benchmark: takes minutes and 4 GB of disk"]
+fn bench_memory_after_a_gigabyte_and_delta_sync_rate() {
     let lab = Lab::loopback();
     let mut nodes = with_rows(&lab, 400);
     let mut rows = 400;
@@ -146,6 +147,6 @@ fn figures_memory_after_a_gigabyte_and_the_pace_of_delta() {
     }
     let took = away(&mut nodes, rows, 20_000);
     let pace = 20_000.0 / took.as_secs_f64();
-    println!("delta of 20,000 rows of 2 kB: {} ms, {pace:.0} rows/s", took.as_millis());
-    tell(&nodes, "after the delta");
+    println!("delta sync of 20,000 rows of 2 kB: {} ms, {pace:.0} rows/s", took.as_millis());
+    tell(&nodes, "after the delta sync");
 }

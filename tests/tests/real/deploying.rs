@@ -1,5 +1,5 @@
-//! Which copies come to whom, on real processes: not without being asked where `autoDeploy` is off, the
-//! parts of a sharded database from several servers at once, and what stays of those before.
+//! Deployment of copies to servers: `autoDeploy`, parallel transfers from several donors, and
+//! archiving of replaced copies.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::databases::{SETTLE, data, equal, post, sql, with_database};
 
-/// What is said of the copies of one server.
+/// The status of the copies on `server`, as reported by the node `at`.
 fn copies_of(at: &Node, server: &str) -> Result<Vec<Value>, String> {
     let (_, copies) = at.get("/db/demo/copies")?;
     let all = copies.as_array().ok_or_else(|| copies.to_string())?;
@@ -27,7 +27,7 @@ fn all_online(at: &Node, count: usize) {
 }
 
 #[test]
-fn without_auto_deploy_a_joining_server_holds_nothing_until_it_is_asked_for() {
+fn without_auto_deploy_a_new_server_gets_no_copy_until_sync() {
     let lab = Lab::loopback();
     let config = lab.file("manual.json", r#"{ "autoDeploy": false }"#);
     let mut nodes = lab.nodes(3);
@@ -45,14 +45,14 @@ fn without_auto_deploy_a_joining_server_holds_nothing_until_it_is_asked_for() {
     }
     nodes[2].start();
     lab.one_cluster(&nodes);
-    // Long enough for any copy of this size to have come.
+    // Wait long enough for an automatic transfer of this size to have finished.
     for _ in 0..15 {
         std::thread::sleep(Duration::from_millis(200));
-        let own = copies_of(&nodes[0], "n3").expect("it answers");
+        let own = copies_of(&nodes[0], "n3").expect("a response");
         let held = |copy: &Value| copy["applied"].as_u64().unwrap_or(0) > 0;
         assert!(own.iter().all(|copy| copy["status"] == "NOT_AVAILABLE" && !held(copy)), "{own:?}");
     }
-    // Others hold it all the same, and it can be asked for through this one.
+    // The server still forwards requests to those that have a copy.
     let through =
         post(&nodes[2], "/db/demo/execute", &json!({ "sql": "INSERT INTO t VALUES (20, 0, 0)" }));
     assert_eq!(through.as_ref().map(|a| a.0), Ok(200), "{through:?}");
@@ -61,18 +61,20 @@ fn without_auto_deploy_a_joining_server_holds_nothing_until_it_is_asked_for() {
     assert!(said.contains("autoDeploy is off"), "{said}");
     all_online(&nodes[0], 3);
     equal(&nodes, &(0..21).collect());
-    // Once it is there it follows as any other, over restarts too.
+    // Once deployed, the copy replicates like any other, including across restarts.
     nodes[2].kill();
     let body = json!({ "sql": "INSERT INTO t VALUES (21, 0, 0)" });
-    eventually("the others write", SETTLE, || match post(&nodes[0], "/db/demo/execute", &body)? {
-        (200, _) => Ok(()),
-        other => Err(format!("{other:?}")),
+    eventually("the remaining nodes accept writes", SETTLE, || {
+        match post(&nodes[0], "/db/demo/execute", &body)? {
+            (200, _) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     });
     nodes[2].start();
     equal(&nodes, &(0..22).collect());
 }
 
-/// What has been put away of a database, oldest first.
+/// The archived copies of `demo`, oldest first.
 fn backups(node: &Node) -> Vec<PathBuf> {
     let Ok(listed) = std::fs::read_dir(node.data.join("backup/databases/demo")) else {
         return Vec::new();
@@ -82,10 +84,10 @@ fn backups(node: &Node) -> Vec<PathBuf> {
     found
 }
 
-/// Opens what was put away as anybody would, and counts.
+/// Opens an archived copy with plain SQLite, checks its integrity and returns its row count.
 fn opened(backup: &std::path::Path) -> i64 {
     let file = backup.join("copy.sqlite");
-    let connection = rusqlite::Connection::open(file).expect("it can be opened");
+    let connection = rusqlite::Connection::open(file).expect("the archived copy opens");
     let sound: String =
         connection.query_row("PRAGMA integrity_check", [], |row| row.get(0)).expect("checked");
     assert_eq!(sound, "ok", "{}", backup.display());
@@ -93,7 +95,7 @@ fn opened(backup: &std::path::Path) -> i64 {
 }
 
 #[test]
-fn what_is_put_away_by_whole_copies_and_by_a_drop_is_complete_and_three_are_kept() {
+fn replaced_and_dropped_copies_are_archived_intact_and_three_are_kept() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 3);
     let mut next = 0;
@@ -108,7 +110,7 @@ fn what_is_put_away_by_whole_copies_and_by_a_drop_is_complete_and_three_are_kept
         let args = ["sync", "demo", "--full", "--force", "--data", &data(&nodes[1])];
         let (code, said) = lab.run(1, &args);
         assert_eq!(code, 0, "{said}");
-        eventually("the old copy is put away", SETTLE, || {
+        eventually("the old copy is archived", SETTLE, || {
             let kept = backups(&nodes[1]);
             let last = kept.last().map(|path| path.display().to_string()).unwrap_or_default();
             let wanted = format!("-main-{round}");
@@ -118,26 +120,26 @@ fn what_is_put_away_by_whole_copies_and_by_a_drop_is_complete_and_three_are_kept
             Err(format!("{kept:?}"))
         });
     }
-    // Each as it was when another took its place: whole, and older than what came.
+    // Each archived copy has exactly the rows that it had when it was replaced.
     let counts: Vec<i64> = backups(&nodes[1]).iter().map(|backup| opened(backup)).collect();
     assert_eq!(counts, [30, 40, 50]);
-    assert!(backups(&nodes[0]).is_empty(), "nothing was replaced there");
+    assert!(backups(&nodes[0]).is_empty(), "no copy was replaced on n1");
     equal(&nodes, &(0..next).collect());
     let (code, said) = lab.run(1, &["db", "drop", "demo", "--data", &data(&nodes[2])]);
     assert_eq!(code, 0, "{said}");
     for (at, node) in nodes.iter().enumerate() {
-        let kept = eventually("the dropped one is put away", SETTLE, || {
+        let kept = eventually("the dropped database is archived", SETTLE, || {
             let kept = backups(node);
             let shards = std::fs::read_dir(node.data.join("shards")).map_or(0, Iterator::count);
             let count = if at == 1 { 3 } else { 1 };
             if kept.len() == count && shards == 0 { Ok(kept) } else { Err(format!("{kept:?}")) }
         });
-        assert_eq!(opened(kept.last().expect("one at least")), next, "{}", node.name);
+        assert_eq!(opened(kept.last().expect("an archived copy")), next, "{}", node.name);
     }
 }
 
 #[test]
-fn a_joining_server_fetches_its_parts_from_different_donors_at_once() {
+fn new_server_fetches_shards_from_several_donors_in_parallel() {
     let lab = Lab::loopback();
     let config = lab.file(
         "sharded.json",
@@ -159,7 +161,7 @@ fn a_joining_server_fetches_its_parts_from_different_donors_at_once() {
             assert_eq!(answer.as_ref().map(|a| a.0), Ok(200), "{answer:?}");
         };
         run("CREATE TABLE t (id INTEGER PRIMARY KEY, v BLOB)");
-        // More entries than a new copy would follow one by one, and enough for a transfer to last.
+        // Enough entries to force a full sync, and enough data for the transfers to overlap.
         for _ in 0..1050 {
             run("INSERT INTO t (v) VALUES (randomblob(15000))");
         }
@@ -182,18 +184,18 @@ fn a_joining_server_fetches_its_parts_from_different_donors_at_once() {
         let found = log.lines().enumerate().filter(|(_, line)| line.contains(words));
         found.filter_map(|(at, line)| Some((at, of(line, "shard")?, of(line, "donor")?))).collect()
     };
-    let (begun, done) = (lines("a whole copy is fetched"), lines("a whole copy has come"));
+    let (begun, done) = (lines("snapshot transfer started"), lines("snapshot transfer completed"));
     let fetched: BTreeSet<&str> = begun.iter().map(|(_, shard, _)| shard.as_str()).collect();
     assert_eq!(fetched, shards.into(), "{log}");
     let donors: BTreeSet<&str> = done.iter().map(|(_, _, donor)| donor.as_str()).collect();
-    assert!(donors.len() >= 2, "the parts came from {donors:?}\n{log}");
-    let first_done = done.iter().map(|(at, ..)| *at).min().expect("they came");
+    assert!(donors.len() >= 2, "all shards came from {donors:?}\n{log}");
+    let first_done = done.iter().map(|(at, ..)| *at).min().expect("a completed transfer");
     let before = begun.iter().filter(|(at, ..)| *at < first_done).count();
-    assert!(before >= 2, "one after the other\n{log}");
+    assert!(before >= 2, "the transfers did not overlap\n{log}");
     for shard in shards {
         let path = format!("/db/demo/query?shard={shard}");
         let count = json!({ "sql": "SELECT count(*) FROM t", "consistency": "local" });
-        let (code, body) = post(&nodes[3], &path, &count).expect("it answers");
+        let (code, body) = post(&nodes[3], &path, &count).expect("a response");
         assert_eq!((code, &body["results"][0]["rows"][0][0]), (200, &json!(1050)), "{body}");
     }
 }

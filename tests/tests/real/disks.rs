@@ -1,4 +1,4 @@
-//! Disks that are full, and disks that forget.
+//! Full disks and corrupt logs.
 
 use std::fs::{self, File};
 use std::ops::Range;
@@ -11,7 +11,7 @@ use quorate_tests::{Lab, Node, eventually};
 use super::databases::{SETTLE, data, ids, sql, with_database};
 use super::returning::copy;
 
-/// A file system of a few megabytes, unmounted when dropped.
+/// A small tmpfs, unmounted when dropped.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
@@ -26,21 +26,21 @@ impl SmallDisk {
         Self(at.to_owned())
     }
 
-    /// Leaves no room at all.
+    /// Uses up all free space.
     fn fill(&self) {
         let file = self.0.join("lost+found");
         let _ = fs::write(&file, vec![1; 8 << 20]);
         let full = fs::write(self.0.join("more"), vec![1; 64 << 10]);
         let _ = fs::remove_file(self.0.join("more"));
-        assert!(full.is_err(), "the disk is full");
+        assert!(full.is_err(), "the disk must be full");
     }
 
-    /// Leaves room for so many bytes.
+    /// Uses up all free space except `left` bytes.
     fn fill_but(&self, left: u64) {
         let disk = rustix::fs::statvfs(&self.0).expect("a file system");
-        let taken = (disk.f_bavail * disk.f_frsize).checked_sub(left).expect("so much is free");
+        let taken = (disk.f_bavail * disk.f_frsize).checked_sub(left).expect("enough free space");
         let taken = usize::try_from(taken).expect("a small disk");
-        fs::write(self.0.join("lost+found"), vec![1; taken]).expect("there is room");
+        fs::write(self.0.join("lost+found"), vec![1; taken]).expect("the filler file is written");
     }
 
     fn free(&self) {
@@ -55,26 +55,26 @@ impl Drop for SmallDisk {
 }
 
 #[test]
-fn a_node_with_a_full_disk_stops_says_why_and_returns_with_all_it_had() {
+fn node_exits_on_a_full_disk_and_rejoins_with_its_state() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(3);
     let disk = SmallDisk::mount(&nodes[2].data, 4);
     nodes.iter_mut().for_each(Node::start);
     let before = lab.one_cluster(&nodes);
     disk.fill();
-    // Changes go on until the third has no more room for them.
+    // Keep changing the cluster configuration until n3 cannot append to its log.
     let data = nodes[0].data.display().to_string();
     let mut changes = ["set-dynamic", "set-static"].into_iter().cycle();
-    eventually("the third node gives up", Duration::from_secs(90), || {
+    eventually("n3 exits", Duration::from_secs(90), || {
         let change = changes.next().unwrap_or_default();
         let (code, said) = lab.run(1, &["server", change, "n2", "--data", &data]);
-        assert_eq!(code, 0, "the others decide all the while: {said}");
-        if nodes[2].is_running() { Err("it still runs".to_owned()) } else { Ok(()) }
+        assert_eq!(code, 0, "the other nodes must keep a quorum: {said}");
+        if nodes[2].is_running() { Err("still running".to_owned()) } else { Ok(()) }
     });
     assert_eq!(nodes[2].exit_code(), 7, "{}", nodes[2].log());
     let log = nodes[2].log();
     assert!(log.contains("No space left") && log.contains(&nodes[2].name), "{log}");
-    // Without room it does not start either, and says the same.
+    // Starting on a full disk fails with the same exit code.
     nodes[2].start();
     assert_eq!(nodes[2].exit_code(), 7, "{}", nodes[2].log());
     disk.free();
@@ -85,9 +85,9 @@ fn a_node_with_a_full_disk_stops_says_why_and_returns_with_all_it_had() {
 }
 
 #[test]
-fn a_database_that_fills_the_disk_may_not_grow_and_everything_else_goes_on() {
+fn nearly_full_disk_rejects_growth_but_allows_reads_and_drops() {
     let lab = Lab::loopback();
-    // Of 64 megabytes four are left to the logs.
+    // On a 64 MB disk, 4 MB are reserved for the logs.
     let disk = SmallDisk::mount(&lab.node(1).data, 64);
     let nodes = with_database(&lab, 1);
     let node = &nodes[0];
@@ -99,25 +99,26 @@ fn a_database_that_fills_the_disk_may_not_grow_and_everything_else_goes_on() {
     assert_eq!(code, 0, "{said}");
     assert_eq!(sql(&lab, node, "other", "CREATE TABLE t (a)").0, 0);
     disk.fill_but(12 << 20);
-    eventually("it is refused more", Duration::from_secs(60), || {
+    eventually("further growth is rejected", Duration::from_secs(60), || {
         let (code, said) = sql(&lab, node, "demo", grow);
         if code != 0 && said.contains("nearly full") { Ok(()) } else { Err(said) }
     });
-    eventually("all can be read", SETTLE, || {
+    eventually("reads still work", SETTLE, || {
         let (code, said) = sql(&lab, node, "demo", "SELECT count(*) > 3 FROM big");
         if code == 0 { Ok(()) } else { Err(said) }
     });
     let (code, said) = lab.run(1, &["db", "drop", "demo", "--data", &data(node)]);
     assert_eq!(code, 0, "{said}");
-    eventually("there is room again", SETTLE, || {
+    eventually("writes succeed after the drop", SETTLE, || {
         let (code, said) = sql(&lab, node, "other", "INSERT INTO t VALUES (1)");
         if code == 0 { Ok(()) } else { Err(said) }
     });
 }
 
-/// Whoever may read could end one node after another, if what is sorted took the room of their logs.
+/// If sorting could use the space reserved for the logs, any reader could crash one node after
+/// another.
 #[test]
-fn a_query_that_sorts_more_than_fits_on_the_disk_is_refused_before_it_is_full() {
+fn oversized_sort_is_rejected_before_the_disk_fills() {
     let lab = Lab::loopback();
     let _disk = SmallDisk::mount(&lab.node(1).data, 64);
     let mut nodes = with_database(&lab, 1);
@@ -137,7 +138,7 @@ fn a_query_that_sorts_more_than_fits_on_the_disk_is_refused_before_it_is_full() 
     let creates = |rows: u32| format!("CREATE TABLE sorted AS {}", sorts(rows));
     for statement in [sorts(60_000), creates(60_000)] {
         let (code, said) = sql(&lab, &nodes[0], "demo", &statement);
-        assert!(code != 0 && said.contains("sorts or keeps more"), "{code} {said}");
+        assert!(code != 0 && said.contains("for the statement's temporary files"), "{code} {said}");
     }
     for statement in [sorts(10_000), creates(10_000)] {
         let (code, said) = sql(&lab, &nodes[0], "demo", &statement);
@@ -146,9 +147,9 @@ fn a_query_that_sorts_more_than_fits_on_the_disk_is_refused_before_it_is_full() 
 }
 
 #[test]
-fn a_forced_copy_that_finds_no_room_is_not_told_as_done() {
+fn forced_full_sync_without_disk_space_reports_failure() {
     let lab = Lab::loopback();
-    // Of 64 megabytes a copy on its way leaves four.
+    // On a 64 MB disk, an incoming snapshot must leave 4 MB free.
     let disk = SmallDisk::mount(&lab.node(2).data, 64);
     let nodes = with_database(&lab, 2);
     eventually("both copies are online", SETTLE, || {
@@ -160,7 +161,7 @@ fn a_forced_copy_that_finds_no_room_is_not_told_as_done() {
         let own = copies.as_array().and_then(|all| all.iter().find(|copy| copy["server"] == "n2"));
         own.and_then(|copy| copy["generation"].as_u64()).ok_or_else(|| copies.to_string())
     };
-    let before = live().expect("it says which copy it has");
+    let before = live().expect("the generation of the copy");
     disk.fill_but(3 << 20);
     let order = ["sync", "demo", "--full", "--force", "--data", &data(&nodes[1])];
     let (code, said) = lab.run(1, &order);
@@ -173,17 +174,17 @@ fn a_forced_copy_that_finds_no_room_is_not_told_as_done() {
 }
 
 #[test]
-fn a_node_whose_log_cannot_be_written_goes_on() {
+fn node_keeps_running_when_its_log_output_cannot_be_written() {
     let lab = Lab::loopback();
     let mut node = lab.node(1);
     node.start_printing_to(File::options().write(true).open("/dev/full").expect("a device"));
     lab.one_cluster([&node]);
     let (code, said) = lab.run(1, &["db", "create", "demo", "--data", &data(&node)]);
     assert_eq!(code, 0, "{said}");
-    assert_eq!(node.stop(), 0, "it leaves in good order");
+    assert_eq!(node.stop(), 0, "the node must shut down gracefully");
 }
 
-/// Writes rows whose entries in the log can be found by their marks.
+/// Inserts rows that contain `mark-N`, so that their log entries can be found.
 fn insert(lab: &Lab, node: &Node, numbers: Range<u64>) {
     for number in numbers {
         let statement = format!("INSERT INTO t(id, writer) VALUES({number}, 'mark-{number}')");
@@ -192,7 +193,7 @@ fn insert(lab: &Lab, node: &Node, numbers: Range<u64>) {
     }
 }
 
-/// Changes one bit of what a stopped node's log holds of a mark.
+/// Flips one bit in the log entry that contains `mark`. The node must be stopped.
 fn rot(node: &Node, mark: &str) {
     let listed = fs::read_dir(node.data.join("log")).expect("a log");
     let holds = |path: &Path| -> Option<(Vec<u8>, usize)> {
@@ -200,21 +201,21 @@ fn rot(node: &Node, mark: &str) {
         let place = bytes.windows(mark.len()).position(|part| part == mark.as_bytes())?;
         Some((bytes, place))
     };
-    let mut segments = listed.map(|segment| segment.expect("it is listed").path());
+    let mut segments = listed.map(|segment| segment.expect("a directory entry").path());
     let found = segments.find_map(|path| holds(&path).map(|(bytes, place)| (path, bytes, place)));
-    let (path, mut bytes, place) = found.expect("the entry is there");
+    let (path, mut bytes, place) = found.expect("the mark is in the log");
     bytes[place] ^= 1;
-    fs::write(path, bytes).expect("it is written");
+    fs::write(path, bytes).expect("the segment is written");
 }
 
-/// Has a stopped node go on alone, and begin to write again.
+/// Runs `quorate recover` on a stopped node, starts it, and waits until it accepts writes.
 fn recover(lab: &Lab, node: &mut Node, cluster: &str) {
     let at = data(node);
     let (code, said) = lab.run(1, &["recover", "--unsafe", "--data", &at, "--confirm", cluster]);
     assert_eq!(code, 0, "{said}");
     node.start();
     lab.one_cluster([&*node]);
-    eventually("it writes again", SETTLE, || {
+    eventually("the node accepts writes", SETTLE, || {
         match sql(lab, node, "demo", "INSERT OR IGNORE INTO t(id) VALUES(8)") {
             (0, _) => Ok(()),
             (_, said) => Err(said),
@@ -222,9 +223,9 @@ fn recover(lab: &Lab, node: &mut Node, cluster: &str) {
     });
 }
 
-/// Nobody else could give it anything, and what its copy holds is all there is.
+/// With no other server, the node's own copy is the only source of data.
 #[test]
-fn a_single_server_with_a_rotten_log_is_recovered_with_all_that_it_held() {
+fn single_server_with_a_corrupt_log_recovers_all_data() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 1);
     insert(&lab, &nodes[0], 0..8);
@@ -241,10 +242,10 @@ fn a_single_server_with_a_rotten_log_is_recovered_with_all_that_it_held() {
     assert_eq!(ids(&nodes[0]), Ok((0..9).collect()));
 }
 
-/// A power failure takes from a copy what only the system's memory held of it: the log has that, behind an
-/// entry that the copy does not need any more.
+/// Imitates a power failure that loses the copy's unsynced writes. The log still has them, after a
+/// corrupt entry that the copy has already applied.
 #[test]
-fn a_recovery_keeps_what_stands_in_the_log_behind_a_lost_entry() {
+fn recovery_keeps_log_entries_after_a_corrupt_entry() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 1);
     let view = lab.one_cluster(&nodes);

@@ -1,15 +1,15 @@
-//! `--expect N`.
+//! `--expect N`: a cluster is not ready until it has reached N servers.
 
 use quorate_tests::{Lab, Node};
 
 #[test]
-fn two_of_three_expected_are_a_cluster_that_is_not_ready_until_the_third_is_there() {
+fn cluster_is_not_ready_until_the_expected_size_is_reached() {
     let lab = Lab::loopback();
     let mut nodes: Vec<Node> = (1..=3).map(|n| lab.node(n).with(["--expect", "3"])).collect();
     nodes[0].start();
     nodes[1].start();
     let view = lab.one_cluster(&nodes[..2]);
-    let expect = view.expect.expect("it says what is missing");
+    let expect = view.expect.expect("the status reports the missing server");
     assert_eq!((expect.missing, expect.expected), (1, 3));
     let (code, body) = nodes[0].get("/readyz").expect("readyz");
     assert_eq!(code, 503);
@@ -17,13 +17,13 @@ fn two_of_three_expected_are_a_cluster_that_is_not_ready_until_the_third_is_ther
     nodes[2].start();
     lab.one_cluster(&nodes);
     for node in &nodes {
-        lab.until(node, "expects nobody any more", |v| {
+        lab.until(node, "has reached the expected size", |v| {
             v.expect.as_ref().is_none_or(|e| e.missing == 0)
         });
         assert_eq!(node.get("/readyz").expect("readyz").0, 200);
     }
-    // Once met, it stays met.
+    // The cluster stays ready once the size has been reached.
     nodes[2].kill();
-    lab.until(&nodes[0], "sees it AWAY", |v| v.with_status("AWAY") == ["n3"]);
+    lab.until(&nodes[0], "shows n3 as AWAY", |v| v.with_status("AWAY") == ["n3"]);
     assert_eq!(nodes[0].get("/readyz").expect("readyz").0, 200);
 }

@@ -1,4 +1,4 @@
-//! Configuration files: OrientDB's own load unchanged, broken ones are refused precisely.
+//! Configuration files: OrientDB's defaults load unchanged, and invalid files give precise errors.
 
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ fn given(name: &str) -> String {
 }
 
 #[test]
-fn the_default_files_of_orientdb_load_unchanged() {
+fn orientdb_default_files_load_unchanged() {
     let lab = Lab::wired(2);
     let flags = [
         ("--config", "orientdb-2.2-hazelcast.xml"),
@@ -26,25 +26,28 @@ fn the_default_files_of_orientdb_load_unchanged() {
     assert!(nodes[0].log().contains("default one, which everyone knows"));
 }
 
-/// Nine ways to break a file, each with what the message must name: the line, the element, what is
-/// wrong, and what is allowed.
+/// Invalid files, each with the fragments that its error must contain: the line, the element, the
+/// problem, and what is allowed.
 const BROKEN: [(&str, [&str; 4]); 9] = [
     ("port.xml", ["port.xml:5:", "hazelcast/network/port", "24x4", "from 1 to 65535"]),
     ("boolean.xml", ["boolean.xml:4:", "multicast/@enabled", "ture", "true, yes, on"]),
     ("two-joiners.xml", ["two-joiners.xml:5:", "join/tcp-ip", "both enabled", "enabled=\"false\""]),
-    ("duplicate-group.xml", ["duplicate-group.xml:4:", "hazelcast/group", "again", "line 2"]),
+    (
+        "duplicate-group.xml",
+        ["duplicate-group.xml:4:", "hazelcast/group", "duplicate of", "line 2"],
+    ),
     ("aws-zone.xml", ["aws-zone.xml:5:", "join/aws", "availability zone", "\"eu-west-1\""]),
     ("multicast-group.xml", ["-group.xml:4:", "multicast-group", "192.168.1.1", "224.0.0.0"]),
     (
         "heartbeat-limit.xml",
-        ["-limit.xml:4:", "max.no.heartbeat", "only every 5 s", "set it to 15"],
+        ["-limit.xml:4:", "max.no.heartbeat", "heartbeat interval (5 s)", "set it to 15"],
     ),
     ("member-range.xml", ["member-range.xml:5:", "tcp-ip/members", "9-2:2434", "last octet"]),
     ("cut-off.xml", ["cut-off.xml:3:", "network", "never closed", "</network> is missing"]),
 ];
 
 #[test]
-fn nine_broken_files_give_nine_precise_errors_and_start_nothing() {
+fn invalid_files_give_precise_errors_and_start_nothing() {
     let lab = Lab::loopback();
     let data = lab.path("data").display().to_string();
     for (file, parts) in BROKEN {
@@ -54,13 +57,13 @@ fn nine_broken_files_give_nine_precise_errors_and_start_nothing() {
         for part in parts {
             assert!(said.contains(part), "{part} is missing in: {said}");
         }
-        assert_eq!(said.lines().count(), 1, "one line, nothing else: {said}");
+        assert_eq!(said.lines().count(), 1, "the error must be a single line: {said}");
     }
-    assert!(!lab.path("data").exists(), "no directory was made");
+    assert!(!lab.path("data").exists(), "no data directory may be created");
 }
 
 #[test]
-fn a_missing_file_and_a_directory_of_something_else_are_refused_with_what_to_do() {
+fn missing_file_and_foreign_directory_are_rejected_with_advice() {
     let lab = Lab::loopback();
     let nowhere = lab.path("nowhere.xml").display().to_string();
     let (code, said) = lab.run(1, &["start", "--config", &nowhere]);
@@ -73,5 +76,5 @@ fn a_missing_file_and_a_directory_of_something_else_are_refused_with_what_to_do(
     let (code, said) = lab.run(1, &["start", "--data", &data, "--new-identity"]);
     assert_eq!(code, 2, "{said}");
     assert!(said.contains("'precious'"), "{said}");
-    assert!(other.join("precious").exists(), "and nothing was moved");
+    assert!(other.join("precious").exists(), "the existing file must not be moved");
 }

@@ -1,4 +1,4 @@
-//! Nodes find each other and become one cluster.
+//! Nodes discover each other and bootstrap one cluster.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_tests::{Lab, Node, View, holds_for};
 
-/// Starts three nodes within 50 ms and waits until they are one cluster.
+/// Starts three nodes within 50 ms and waits until they form one cluster.
 fn three_at_once(lab: &Lab) -> Vec<Node> {
     let mut nodes = lab.nodes(3);
     for node in &mut nodes {
@@ -18,7 +18,7 @@ fn three_at_once(lab: &Lab) -> Vec<Node> {
 }
 
 #[test]
-fn three_nodes_started_at_once_on_one_machine_are_one_cluster_every_time() {
+fn simultaneous_start_on_one_host_always_forms_one_cluster() {
     quorate_tests::quorate();
     for _ in 0..10 {
         three_at_once(&Lab::loopback());
@@ -26,7 +26,7 @@ fn three_nodes_started_at_once_on_one_machine_are_one_cluster_every_time() {
 }
 
 #[test]
-fn three_nodes_started_at_once_on_one_wire_are_one_cluster_every_time() {
+fn simultaneous_start_on_three_hosts_always_forms_one_cluster() {
     quorate_tests::quorate();
     for _ in 0..10 {
         three_at_once(&Lab::wired(3));
@@ -34,7 +34,7 @@ fn three_nodes_started_at_once_on_one_wire_are_one_cluster_every_time() {
 }
 
 #[test]
-fn a_late_fourth_joins_the_cluster_that_is_there() {
+fn late_node_joins_the_existing_cluster() {
     let lab = Lab::wired(4);
     let mut nodes = three_at_once(&lab);
     let before = lab.one_cluster(&nodes);
@@ -46,14 +46,14 @@ fn a_late_fourth_joins_the_cluster_that_is_there() {
 }
 
 #[test]
-fn two_groups_on_one_wire_never_see_each_other() {
+fn two_groups_on_one_network_ignore_each_other() {
     let lab = Lab::wired(4);
     let mut red: Vec<Node> = (1..=2).map(|n| lab.node(n).with(["--group", "red"])).collect();
     let mut blue: Vec<Node> = (3..=4).map(|n| lab.node(n).with(["--group", "blue"])).collect();
     red.iter_mut().chain(&mut blue).for_each(Node::start);
     let (one, other) = (lab.one_cluster(&red), lab.one_cluster(&blue));
     assert_ne!(one.cluster, other.cluster);
-    holds_for("the groups are apart", Duration::from_secs(3), || {
+    holds_for("the groups stay separate", Duration::from_secs(3), || {
         let views: Vec<View> =
             red.iter().chain(&blue).map(Node::view).collect::<Result<_, String>>()?;
         let clusters: BTreeSet<_> = views.iter().map(|v| v.cluster.clone()).collect();
@@ -63,7 +63,7 @@ fn two_groups_on_one_wire_never_see_each_other() {
 }
 
 #[test]
-fn nodes_with_a_member_list_and_no_multicast_become_one_cluster() {
+fn member_list_without_multicast_forms_one_cluster() {
     let lab = Lab::wired(3);
     let join = r#"<join><multicast enabled="false"/><tcp-ip enabled="true">
         <member>10.77.0.1-3</member></tcp-ip></join>"#;

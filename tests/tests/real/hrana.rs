@@ -1,6 +1,8 @@
-//! The libSQL drivers, unchanged, against real nodes; and what no driver would send.
+//! The Hrana protocol: unmodified libSQL drivers against real nodes, and requests that no driver
+//! would send.
 //!
-//! The scripts beside this file do what applications do; here is only where they do it.
+//! The driver scripts in the `hrana` directory contain their own assertions. This file provides the
+//! cluster that they run against.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::Stdio;
@@ -13,10 +15,10 @@ use serde_json::{Value, json};
 use super::databases::data;
 
 const SETTLE: Duration = Duration::from_secs(30);
-/// How long any one answer may take.
+/// The read timeout for a response.
 const ANSWER: Duration = Duration::from_secs(20);
 
-/// A cluster with a database, and tokens of a writer and of a reader.
+/// A cluster with the database `demo`, a writer's token and a reader's token.
 struct Cluster {
     lab: Lab,
     nodes: Vec<Node>,
@@ -45,7 +47,7 @@ impl Cluster {
             (run(&["user", "token", "add", "bob"]), run(&["user", "token", "add", "eve"]));
         let cluster = Self { lab, nodes, writer, reader };
         for node in &cluster.nodes {
-            eventually("the database and the users are known everywhere", SETTLE, || {
+            eventually("the node knows the database and the users", SETTLE, || {
                 let answer = cluster.execute(node, "SELECT 1");
                 if answer["results"][0]["type"] == "ok" { Ok(()) } else { Err(answer.to_string()) }
             });
@@ -53,9 +55,9 @@ impl Cluster {
         cluster
     }
 
-    /// The owner of the database, and a node that is not.
+    /// Returns the owner of `demo` and some other node.
     fn owner_and_another(&self) -> (&Node, &Node) {
-        let owner = eventually("somebody owns the database", SETTLE, || {
+        let owner = eventually("the database has an owner", SETTLE, || {
             let (code, body) = self.send(&self.nodes[0], "GET", "/db/demo", &self.reader, "");
             let body: Value = serde_json::from_str(&body).map_err(|e| format!("{code} {e}"))?;
             let owner = body["shards"]["main"]["owner"].as_str().map(str::to_owned);
@@ -71,10 +73,11 @@ impl Cluster {
         let (program, script) = script(language, name);
         let (owner, other) = self.owner_and_another();
         let url = |node: &Node| format!("http://{}/db/demo", node.http().expect("an address"));
-        // JavaScript's URLs lose what is behind the last slash.
+        // The JavaScript driver resolves relative URLs, which drops everything after the last
+        // slash.
         let slash = if language == Language::JavaScript { "/" } else { "" };
         let (owner, other) = (url(owner) + slash, url(other) + slash);
-        let script = script.to_str().expect("a path of ours");
+        let script = script.to_str().expect("a UTF-8 path");
         let args = [script, &owner, &other, &self.writer];
         let (code, said) = self.lab.run_program(1, &program, &args);
         assert!(code == 0 && said.contains("all done"), "{name}: {code}\n{said}");
@@ -95,15 +98,15 @@ impl Cluster {
             body.len()
         );
         let request = [head.as_bytes(), body.as_bytes()].concat();
-        let answer = node.exchange(&request, ANSWER).expect("an answer");
+        let answer = node.exchange(&request, ANSWER).expect("a response");
         let code = answer.split(' ').nth(1).and_then(|code| code.parse().ok());
         let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((&answer, ""));
         assert!(!head.to_ascii_lowercase().contains("\nlocation:"), "redirected: {head}");
-        let code = code.unwrap_or_else(|| panic!("no answer: {answer}"));
+        let code = code.unwrap_or_else(|| panic!("no response: {answer}"));
         (code, body.to_owned())
     }
 
-    /// Sends JSON as the writer; the status, and the JSON that is answered.
+    /// Posts JSON as the writer. Returns the status code and the response body.
     fn post(&self, node: &Node, path: &str, body: &Value) -> (u16, Value) {
         let (code, said) = self.send(node, "POST", path, &self.writer, &body.to_string());
         (code, serde_json::from_str(&said).unwrap_or_else(|e| panic!("{path}: {e}: {said}")))
@@ -124,7 +127,7 @@ fn execute(sql: &str) -> Value {
     json!({ "type": "execute", "stmt": { "sql": sql } })
 }
 
-/// The value of the first row and column of the result at this place of a pipeline.
+/// The value in the first row and column of a pipeline's result number `at`.
 fn single(answer: &Value, at: usize) -> &Value {
     &answer["results"][at]["response"]["result"]["rows"][0][0]["value"]
 }
@@ -134,27 +137,27 @@ fn code_of(answer: &Value, at: usize) -> &str {
 }
 
 #[test]
-fn the_driver_of_javascript_works_unchanged_at_an_owner_and_elsewhere() {
+fn javascript_driver_works_at_owner_and_non_owner() {
     Cluster::new(3).drive(Language::JavaScript, "javascript.mjs");
 }
 
 #[test]
-fn the_driver_of_python_that_speaks_version_1_works_unchanged_at_an_owner_and_elsewhere() {
+fn python_hrana_v1_driver_works_at_owner_and_non_owner() {
     Cluster::new(3).drive(Language::Python, "python1.py");
 }
 
 #[test]
-fn the_rust_driver_in_python_works_unchanged_at_an_owner_and_elsewhere() {
+fn rust_based_python_driver_works_at_owner_and_non_owner() {
     Cluster::new(3).drive(Language::Python, "python3.py");
 }
 
 #[test]
-fn a_driver_that_commits_a_lost_transaction_is_told_so() {
+fn committing_a_lost_transaction_fails_in_the_driver() {
     Cluster::new(2).drive(Language::Python, "lost.py");
 }
 
 #[test]
-fn a_connection_that_has_only_read_goes_on_after_its_node_has_restarted() {
+fn read_only_connection_survives_a_node_restart() {
     let mut cluster = Cluster::new(1);
     for sql in ["CREATE TABLE t (a)", "INSERT INTO t VALUES (7)"] {
         assert_eq!(code_of(&cluster.execute(&cluster.nodes[0], sql), 0), "no error");
@@ -164,27 +167,27 @@ fn a_connection_that_has_only_read_goes_on_after_its_node_has_restarted() {
     let mut command = cluster.lab.command_of(1, &program);
     command.arg(script).arg(format!("http://{address}/db/demo")).arg(&cluster.writer);
     let mut driver = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("python");
-    let mut said = BufReader::new(driver.stdout.take().expect("what it says"));
+    let mut said = BufReader::new(driver.stdout.take().expect("a stdout pipe"));
     let mut line = String::new();
     said.read_line(&mut line).expect("a line");
     assert_eq!(line, "has read\n");
     cluster.nodes[0].kill();
     cluster.nodes[0].start();
-    eventually("the node serves as before", SETTLE, || {
+    eventually("the node serves the database again", SETTLE, || {
         let again = cluster.nodes[0].http()?;
-        assert_eq!(again, address, "drivers know no other");
+        assert_eq!(again, address, "the node must keep its address");
         let answer = cluster.nodes[0].get("/db/demo")?;
         let answer = answer.1["shards"]["main"]["owner"].as_str().map(|_| ()).ok_or("no owner yet");
         answer.map_err(str::to_owned)
     });
-    driver.stdin.take().expect("its input").write_all(b"go on\n").expect("told");
+    driver.stdin.take().expect("a stdin pipe").write_all(b"go on\n").expect("written");
     line.clear();
     said.read_line(&mut line).expect("a line");
-    assert!(driver.wait().expect("it ends").success() && line == "all done\n", "{line}");
+    assert!(driver.wait().expect("the driver exits").success() && line == "all done\n", "{line}");
 }
 
 #[test]
-fn slashes_and_a_url_without_a_database_lead_where_they_should() {
+fn urls_with_extra_slashes_or_no_database_are_routed_correctly() {
     let cluster = Cluster::new(1);
     let node = &cluster.nodes[0];
     let body = json!({ "requests": [execute("SELECT 7"), { "type": "close" }] });
@@ -203,7 +206,7 @@ fn slashes_and_a_url_without_a_database_lead_where_they_should() {
     let stmt = json!({ "stmt": { "sql": "SELECT 8" } });
     let (code, answer) = cluster.post(node, "/db/demo//v1/execute/", &stmt);
     assert!(code == 200 && answer["result"]["rows"][0][0]["value"] == "8", "{answer}");
-    // Whether a version is spoken is asked without a token.
+    // Version probes need no token.
     for path in ["/v1", "/v2", "/v3", "/db/demo/v2", "/db/demo//v3/"] {
         assert_eq!(cluster.send(node, "GET", path, "", "").0, 200, "{path}");
     }
@@ -211,13 +214,13 @@ fn slashes_and_a_url_without_a_database_lead_where_they_should() {
         assert_eq!(cluster.send(node, "GET", path, &cluster.reader, "").0, 404, "{path}");
     }
     assert_eq!(cluster.send(node, "GET", "/v2/pipeline", &cluster.reader, "").0, 405);
-    // With a second database the name must be given, and is missed in words.
+    // With two databases there is no implicit default, and the error explains that.
     let create = ["db", "create", "other", "--data", &data(node)];
     assert_eq!(cluster.lab.run(1, &create).0, 0);
     for (path, part) in [
         ("/v2/pipeline", "--default-database"),
-        ("/db/v2/pipeline", "needs a slash at the end"),
-        ("/db/nosuch/v2/pipeline", "no database 'nosuch'"),
+        ("/db/v2/pipeline", "has a trailing slash"),
+        ("/db/nosuch/v2/pipeline", "database 'nosuch' does not exist"),
     ] {
         let (code, answer) = cluster.post(node, path, &body);
         let said = answer["message"].as_str().unwrap_or_default();
@@ -227,7 +230,7 @@ fn slashes_and_a_url_without_a_database_lead_where_they_should() {
 }
 
 #[test]
-fn the_default_database_is_the_one_that_the_configuration_names() {
+fn default_database_flag_selects_the_database() {
     let lab = Lab::loopback();
     let mut node = lab.node(1).with(["--default-database", "second"]);
     node.start();
@@ -252,7 +255,7 @@ fn the_default_database_is_the_one_that_the_configuration_names() {
 }
 
 #[test]
-fn a_reader_reads_and_whatever_writes_is_refused_by_statement() {
+fn reader_can_read_and_each_writing_statement_is_denied() {
     let cluster = Cluster::new(1);
     let node = &cluster.nodes[0];
     cluster.execute(node, "CREATE TABLE t (a)");
@@ -275,7 +278,7 @@ fn a_reader_reads_and_whatever_writes_is_refused_by_statement() {
     for at in 1..5 {
         assert_eq!(code_of(&answer, at), "SQLITE_AUTH", "{at}: {answer}");
     }
-    // A batch that only reads is one transaction; a reader's may not write.
+    // A reader may run a transactional batch, as long as it does not write.
     let batch = |sql: &str| {
         let ok = |step: usize| json!({ "type": "ok", "step": step });
         let steps = json!([
@@ -293,7 +296,7 @@ fn a_reader_reads_and_whatever_writes_is_refused_by_statement() {
     let answer = ask(batch("DELETE FROM t"));
     let errors = &answer["results"][0]["response"]["result"]["step_errors"];
     assert_eq!(errors[1]["code"], "SQLITE_AUTH", "{answer}");
-    // Nobody at all gets no further than the door.
+    // An invalid token fails the whole request.
     let (code, said) = cluster.send(node, "POST", "/db/demo/v2/pipeline", "quorate_wrong", "{}");
     let said: Value = serde_json::from_str(&said).expect("JSON");
     assert!(code == 401 && said["code"] == "AUTH_REQUIRED", "{code} {said}");
@@ -301,7 +304,7 @@ fn a_reader_reads_and_whatever_writes_is_refused_by_statement() {
 }
 
 #[test]
-fn a_pipeline_that_is_malformed_is_refused_before_anything_is_done() {
+fn malformed_pipeline_is_rejected_before_any_request_runs() {
     let cluster = Cluster::new(1);
     let node = &cluster.nodes[0];
     cluster.execute(node, "CREATE TABLE t (a)");
@@ -318,11 +321,11 @@ fn a_pipeline_that_is_malformed_is_refused_before_anything_is_done() {
     for (body, part) in [
         (String::new(), "EOF"),
         ("{".to_owned(), "EOF"),
-        ("[]".to_owned(), "cannot be read"),
+        ("[]".to_owned(), "malformed request"),
         ("{}".to_owned(), "requests"),
         (format!(r#"{{"requests": [{insert}, {{"type": "explode"}}]}}"#), "explode"),
         (format!(r#"{{"requests": [{insert}, {{"type": "execute"}}]}}"#), "stmt"),
-        (format!(r#"{{"requests": [{insert}, 7]}}"#), "cannot be read"),
+        (format!(r#"{{"requests": [{insert}, 7]}}"#), "malformed request"),
         (value(r#"{"type": "integer", "value": "9223372036854775808"}"#), "64 bits"),
         (value(r#"{"type": "blob", "base64": "*"}"#), "base64"),
         (value(r#"{"type": "money", "value": 1}"#), "money"),
@@ -340,7 +343,7 @@ fn a_pipeline_that_is_malformed_is_refused_before_anything_is_done() {
 }
 
 #[test]
-fn what_fails_in_a_pipeline_is_an_error_in_its_place_and_the_rest_is_done() {
+fn failed_request_does_not_abort_the_rest_of_the_pipeline() {
     let cluster = Cluster::new(1);
     let node = &cluster.nodes[0];
     cluster.execute(node, "CREATE TABLE t (a)");
@@ -411,14 +414,15 @@ fn what_fails_in_a_pipeline_is_an_error_in_its_place_and_the_rest_is_done() {
         })
     );
     assert_eq!(answer["results"][12]["response"]["is_autocommit"], true);
-    // The whole of a request that is too long is read before it is refused: its sender hears why.
+    // The server drains an oversized request before rejecting it, so that the client receives the
+    // error.
     let body = format!(r#"{{"requests": [{}]}}"#, execute(&large.repeat(2)));
     let (code, said) = cluster.send(node, "POST", "/db/demo/v2/pipeline", &cluster.writer, &body);
     assert!(code == 413 && said.contains("REQUEST_TOO_LARGE"), "{code} {said}");
 }
 
 #[test]
-fn a_baton_is_good_once_here_for_its_holder_until_it_expires() {
+fn baton_is_single_use_bound_to_node_and_user_and_expires() {
     let cluster = Cluster::new(2);
     let (node, other) = (&cluster.nodes[0], &cluster.nodes[1]);
     let ask = |node: &Node, baton: &Value| {
@@ -435,21 +439,22 @@ fn a_baton_is_good_once_here_for_its_holder_until_it_expires() {
     let (code, said) = ask(other, second);
     let message = said["message"].as_str().unwrap_or_default();
     assert!(code == 400 && said["code"] == "BATON_INVALID", "{code} {said}");
-    assert!(message.contains("of the node 'n1'"), "{message}");
+    assert!(message.contains("belongs to node 'n1'"), "{message}");
     let body = json!({ "baton": second, "requests": [execute("SELECT 1")] }).to_string();
     let (code, said) = cluster.send(node, "POST", "/db/demo/v3/pipeline", &cluster.reader, &body);
-    assert!(code == 400 && said.contains("somebody else"), "{code} {said}");
+    assert!(code == 400 && said.contains("another user"), "{code} {said}");
     for wrong in [json!(""), json!("x"), json!("A".repeat(96))] {
         let (code, said) = ask(node, &wrong);
         assert!(code == 400 && said["code"] == "BATON_INVALID", "{wrong}: {code} {said}");
     }
-    // In a transaction a stream is kept for ten seconds.
+    // A stream with an open transaction expires after ten seconds.
     let (_, answer) = cluster.pipeline(node, second, json!([execute("BEGIN READONLY")]));
     let inside = answer["baton"].clone();
     std::thread::sleep(Duration::from_millis(11_500));
     let (code, said) = ask(node, &inside);
     assert!(code == 410 && said["code"] == "STREAM_EXPIRED", "{code} {said}");
-    // One that stores nothing goes on, and its holder is told until he ends the transaction.
+    // A stream without stored SQL can move to another node. Its statements fail until the client
+    // ends the lost transaction.
     let (_, answer) = cluster.pipeline(node, &Value::Null, json!([execute("BEGIN READONLY")]));
     let ends = json!([execute("SELECT 1"), execute("ROLLBACK"), execute("SELECT 1")]);
     let (_, answer) = cluster.pipeline(other, &answer["baton"], ends);
@@ -458,7 +463,7 @@ fn a_baton_is_good_once_here_for_its_holder_until_it_expires() {
 }
 
 #[test]
-fn a_stream_sees_what_it_has_written_through_any_node() {
+fn stream_reads_its_own_writes_at_a_non_owner() {
     let cluster = Cluster::new(3);
     let (_, other) = cluster.owner_and_another();
     cluster.execute(other, "CREATE TABLE t (a)");
@@ -477,7 +482,7 @@ fn a_stream_sees_what_it_has_written_through_any_node() {
 }
 
 #[test]
-fn a_cursor_answers_line_by_line() {
+fn cursor_returns_one_json_value_per_line() {
     let cluster = Cluster::new(1);
     let node = &cluster.nodes[0];
     let steps = json!([
@@ -497,16 +502,16 @@ fn a_cursor_answers_line_by_line() {
 }
 
 #[test]
-fn a_write_whose_outcome_nobody_knows_is_told_as_such() {
+fn write_with_an_unknown_outcome_is_reported_as_unknown() {
     let cluster = Cluster::new(3);
     cluster.execute(&cluster.nodes[0], "CREATE TABLE t (a)");
     let (owner, other) = cluster.owner_and_another();
-    // The owner takes it and is not heard of again: it may have done it.
+    // The write is forwarded to a frozen owner, which may apply it later.
     owner.freeze();
     let answer = cluster.execute(other, "INSERT INTO t VALUES (1)");
     owner.thaw();
     let told = code_of(&answer, 0);
-    let count = eventually("the cluster goes on", SETTLE, || {
+    let count = eventually("the cluster responds again", SETTLE, || {
         let answer = cluster.execute(other, "SELECT count(*) FROM t");
         let count = single(&answer, 0).as_str().map(str::to_owned);
         count.ok_or_else(|| answer.to_string())
@@ -514,16 +519,16 @@ fn a_write_whose_outcome_nobody_knows_is_told_as_such() {
     match told {
         "OUTCOME_UNKNOWN" => {
             let message = answer["results"][0]["error"]["message"].as_str().unwrap_or_default();
-            assert!(message.contains("not known"), "{message}");
+            assert!(message.contains("outcome unknown"), "{message}");
         }
-        "no error" => assert_eq!(count, "1", "told as done"),
-        // Whoever says that nothing was done knows.
+        "no error" => assert_eq!(count, "1", "the write was acknowledged"),
+        // Any other error guarantees that the write was not applied.
         _ => assert_eq!(count, "0", "{answer}"),
     }
 }
 
 #[test]
-fn a_transaction_that_loses_its_owner_says_so_and_nothing_of_it_or_behind_it_is_done() {
+fn losing_the_owner_aborts_the_transaction_and_its_later_statements() {
     let mut cluster = Cluster::new(3);
     cluster.execute(&cluster.nodes[0], "CREATE TABLE t (a)");
     let (owner, other) = cluster.owner_and_another();
@@ -545,14 +550,18 @@ fn a_transaction_that_loses_its_owner_says_so_and_nothing_of_it_or_behind_it_is_
         execute("SELECT 1"),
     ]);
     let (_, answer) = cluster.pipeline(&cluster.nodes[other], &begun["baton"], requests);
-    // What comes behind the loss would be run by itself: it is not.
+    // Later statements of the lost transaction must fail rather than run in autocommit mode.
     assert_eq!(code_of(&answer, 0), "TRANSACTION_LOST", "{answer}");
     assert_eq!(code_of(&answer, 1), "TRANSACTION_LOST");
     let autocommit = &answer["results"][2]["response"]["is_autocommit"];
-    assert_eq!(autocommit, false, "or a driver would not send the COMMIT that tells of the loss");
+    assert_eq!(autocommit, false, "otherwise a driver would skip the COMMIT that reports the loss");
     assert_eq!(code_of(&answer, 3), "TRANSACTION_LOST");
-    assert_eq!(code_of(&answer, 4), "no error", "the stream goes on outside of it: {answer}");
-    eventually("the others go on", SETTLE, || {
+    assert_eq!(
+        code_of(&answer, 4),
+        "no error",
+        "the stream must be usable after the transaction: {answer}"
+    );
+    eventually("the remaining nodes accept writes", SETTLE, || {
         let insert =
             execute("INSERT INTO t SELECT 9 WHERE NOT EXISTS (SELECT 1 FROM t WHERE a = 9)");
         let (_, answer) = cluster.pipeline(&cluster.nodes[other], &Value::Null, json!([insert]));
@@ -563,7 +572,7 @@ fn a_transaction_that_loses_its_owner_says_so_and_nothing_of_it_or_behind_it_is_
 }
 
 #[test]
-fn whoever_leaves_a_transaction_open_holds_up_others_for_a_short_while_only() {
+fn idle_transaction_blocks_other_writers_only_briefly() {
     let cluster = Cluster::new(2);
     let (owner, other) = cluster.owner_and_another();
     cluster.execute(owner, "CREATE TABLE t (a)");
@@ -571,7 +580,7 @@ fn whoever_leaves_a_transaction_open_holds_up_others_for_a_short_while_only() {
         let requests = json!([execute("BEGIN"), execute("INSERT INTO t VALUES (1)")]);
         let (_, begun) = cluster.pipeline(node, &Value::Null, requests);
         assert_eq!(code_of(&begun, 1), "no error", "{begun}");
-        // It waits, and is done: nobody has to send it again.
+        // The other write waits and then succeeds, without a client retry.
         let answer = cluster.execute(elsewhere, "INSERT INTO t VALUES (2)");
         assert_eq!(code_of(&answer, 0), "no error", "{answer}");
         let (_, late) = cluster.pipeline(
@@ -580,7 +589,7 @@ fn whoever_leaves_a_transaction_open_holds_up_others_for_a_short_while_only() {
             json!([execute("COMMIT"), { "type": "close" }]),
         );
         assert_eq!(code_of(&late, 0), "TRANSACTION_LOST", "{late}");
-        // A close, on the other hand, ends it at once.
+        // Closing the stream rolls the transaction back immediately.
         let requests = json!([
             execute("BEGIN"),
             execute("INSERT INTO t VALUES (1)"),

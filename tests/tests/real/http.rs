@@ -1,4 +1,4 @@
-//! What is told over HTTP.
+//! The HTTP API: status endpoints, authentication, size limits and timeouts.
 
 use std::io::{ErrorKind, Read, Write};
 use std::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use quorate_tests::{Lab, Node, eventually};
 
 #[test]
-fn the_layout_says_all_a_client_needs_and_no_secret() {
+fn layout_is_complete_and_endpoints_leak_no_secrets() {
     let lab = Lab::loopback();
     let password = lab.file("password", "a-very-secret-word\n");
     let mut nodes: Vec<Node> =
@@ -15,7 +15,7 @@ fn the_layout_says_all_a_client_needs_and_no_secret() {
     let view = lab.one_cluster(&nodes);
     let token = std::fs::read_to_string(nodes[0].data.join("admin.token")).expect("a token");
     for path in ["/layout", "/status", "/metrics", "/readyz", "/nowhere"] {
-        let (_, body) = nodes[0].get(path).expect("an answer");
+        let (_, body) = nodes[0].get(path).expect("a response");
         assert!(!body.to_string().contains("a-very-secret-word"), "{path}");
         assert!(!body.to_string().contains(token.trim()), "{path}");
     }
@@ -34,15 +34,15 @@ fn the_layout_says_all_a_client_needs_and_no_secret() {
 }
 
 #[test]
-fn events_begin_with_the_present_layout_and_never_go_back() {
+fn events_start_with_the_current_layout_and_versions_increase() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(2);
     nodes.iter_mut().for_each(Node::start);
     let before = lab.one_cluster(&nodes);
     let mut third = lab.node(3);
-    // The present one, and the one that the third server's joining makes.
+    // Two events: the current layout, and the one after the third server joins.
     let events = nodes[0].events(2, || third.start()).expect("events");
-    assert_eq!(events[0].0, before.version.to_string(), "the present one first");
+    assert_eq!(events[0].0, before.version.to_string(), "the current layout must come first");
     assert_eq!(events[0].1["servers"].as_array().map(Vec::len), Some(2));
     let after: u64 = events[1].0.parse().expect("a version");
     assert!(after > before.version, "{events:?}");
@@ -51,7 +51,7 @@ fn events_begin_with_the_present_layout_and_never_go_back() {
 }
 
 #[test]
-fn ready_is_said_by_members_with_a_quorum_only() {
+fn readyz_requires_a_quorum_and_healthz_does_not() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(3);
     nodes.iter_mut().for_each(Node::start);
@@ -62,17 +62,17 @@ fn ready_is_said_by_members_with_a_quorum_only() {
     }
     nodes[1].kill();
     nodes[2].kill();
-    eventually("it is not ready without a quorum", Duration::from_secs(20), || {
+    eventually("the node is not ready", Duration::from_secs(20), || {
         let (code, body) = nodes[0].get("/readyz")?;
         if code == 503 { Ok(()) } else { Err(body.to_string()) }
     });
-    assert_eq!(nodes[0].get("/healthz").expect("healthz").0, 200, "but it is alive");
+    assert_eq!(nodes[0].get("/healthz").expect("healthz").0, 200, "the node must still be live");
 }
 
 const QUICKLY: Duration = Duration::from_secs(20);
 
 #[test]
-fn nothing_is_changed_without_the_token() {
+fn admin_endpoints_require_the_token() {
     let lab = Lab::loopback();
     let mut node = lab.node(1);
     node.start();
@@ -86,9 +86,9 @@ fn nothing_is_changed_without_the_token() {
                 "POST {path} HTTP/1.1\r\nhost: localhost\r\n{authorization}content-type: application/json\r\n\
                  content-length: 2\r\nconnection: close\r\n\r\n{{}}"
             );
-            let answer = node.exchange(request.as_bytes(), QUICKLY).expect("an answer");
+            let answer = node.exchange(request.as_bytes(), QUICKLY).expect("a response");
             assert!(answer.starts_with("HTTP/1.1 401"), "{answer}");
-            assert!(answer.contains("admin.token"), "it says what is needed: {answer}");
+            assert!(answer.contains("admin.token"), "the error must name the token file: {answer}");
         }
     }
     let view = lab.one_cluster([&node]);
@@ -96,19 +96,20 @@ fn nothing_is_changed_without_the_token() {
 }
 
 #[test]
-fn without_a_token_a_node_is_asked_by_its_address_only() {
+fn unauthenticated_requests_require_an_ip_or_localhost_host_header() {
     let lab = Lab::loopback();
     let mut node = lab.node(1);
     node.start();
     lab.one_cluster([&node]);
     let ask = |path: &str, more: &str| {
         let request = format!("GET {path} HTTP/1.1\r\n{more}connection: close\r\n\r\n");
-        node.exchange(request.as_bytes(), QUICKLY).expect("an answer")
+        node.exchange(request.as_bytes(), QUICKLY).expect("a response")
     };
     let token = std::fs::read_to_string(node.data.join("admin.token")).expect("a token");
     let shown = format!("authorization: Bearer {}\r\n", token.trim());
     for path in ["/status", "/layout", "/db", "/metrics"] {
-        // A name that leads here, in a browser: the page of whoever has made it lead here could read on.
+        // DNS rebinding: a web page whose host name resolves to this node could otherwise read the
+        // response.
         for name in
             ["evil.example", "evil.example:2480", "127.0.0.1.evil.example", "localhost.evil", ""]
         {
@@ -121,14 +122,17 @@ fn without_a_token_a_node_is_asked_by_its_address_only() {
             assert!(answer.starts_with("HTTP/1.1 200"), "{path} {name}: {answer}");
         }
         let answer = ask(path, &format!("host: n1.example\r\n{shown}"));
-        assert!(answer.starts_with("HTTP/1.1 200"), "with a token any name will do: {answer}");
+        assert!(
+            answer.starts_with("HTTP/1.1 200"),
+            "any host name is allowed with a token: {answer}"
+        );
     }
-    let old = node.exchange(b"GET /status HTTP/1.0\r\n\r\n", QUICKLY).expect("an answer");
+    let old = node.exchange(b"GET /status HTTP/1.0\r\n\r\n", QUICKLY).expect("a response");
     assert!(old.starts_with("HTTP/1.0 200"), "{old}");
 }
 
 #[test]
-fn requests_beyond_their_bounds_are_refused() {
+fn requests_over_the_limits_are_rejected() {
     let lab = Lab::loopback();
     let mut node = lab.node(1);
     node.start();
@@ -140,45 +144,48 @@ fn requests_beyond_their_bounds_are_refused() {
         token.trim(),
         " ".repeat(100_000)
     );
-    let answer = node.exchange(long.as_bytes(), QUICKLY).expect("an answer");
+    let answer = node.exchange(long.as_bytes(), QUICKLY).expect("a response");
     assert!(answer.starts_with("HTTP/1.1 413"), "{answer}");
     let head =
         format!("GET /status HTTP/1.1\r\nhost: localhost\r\nx: {}\r\n\r\n", "x".repeat(100_000));
-    let answer = node.exchange(head.as_bytes(), QUICKLY).expect("an answer");
+    let answer = node.exchange(head.as_bytes(), QUICKLY).expect("a response");
     assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 431"), "{answer}");
     let listening = b"GET /events HTTP/1.1\r\nhost: localhost\r\n\r\n";
     let mut listeners = node.connections(2048, listening).expect("2048 listeners");
     for listener in &mut listeners {
         let mut begin = [0; 12];
-        listener.read_exact(&mut begin).expect("an answer");
+        listener.read_exact(&mut begin).expect("a response");
         assert_eq!(&begin, b"HTTP/1.1 200");
     }
     let one_more = b"GET /events HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
-    let answer = node.exchange(one_more, QUICKLY).expect("an answer");
-    assert!(answer.starts_with("HTTP/1.1 503"), "one more is sent away: {answer}");
+    let answer = node.exchange(one_more, QUICKLY).expect("a response");
+    assert!(
+        answer.starts_with("HTTP/1.1 503"),
+        "a listener over the limit must be rejected: {answer}"
+    );
     drop(listeners);
-    eventually("places are given back", Duration::from_secs(10), || node.events(1, || ()));
+    eventually("listener slots are released", Duration::from_secs(10), || node.events(1, || ()));
 }
 
 #[test]
-fn clients_that_say_nothing_keep_others_out_for_seconds_only() {
+fn stalled_request_headers_time_out_and_free_their_slots() {
     let lab = Lab::loopback();
     let mut node = lab.node(1);
     node.start();
     lab.one_cluster([&node]);
     let silent = node.connections(4200, b"GET /st").expect("4200 connections");
-    eventually("the node answers all the same", Duration::from_secs(40), || node.view());
+    eventually("the node responds again", Duration::from_secs(40), || node.view());
     drop(silent);
 }
 
 #[test]
-fn whoever_stops_in_the_middle_of_a_request_is_let_go() {
+fn stalled_request_bodies_time_out_and_free_their_slots() {
     let lab = Lab::loopback();
     let mut node = lab.node(1);
     node.start();
     lab.one_cluster([&node]);
     let token = std::fs::read_to_string(node.data.join("admin.token")).expect("a token");
-    // Who answers them: the router, its shortest way, and what libSQL's drivers ask.
+    // One path for each handler: the router, the SQL fast path and Hrana.
     for (path, part) in
         [("/admin/server", "{"), ("/db/demo/query", "{"), ("/db/demo/v3/pipeline", "{\"baton\":")]
     {
@@ -188,29 +195,29 @@ fn whoever_stops_in_the_middle_of_a_request_is_let_go() {
             token.trim()
         );
         let silent = node.connections(4200, request.as_bytes()).expect("4200 connections");
-        eventually("the node answers all the same", Duration::from_secs(40), || node.view());
+        eventually("the node responds again", Duration::from_secs(40), || node.view());
         drop(silent);
     }
 }
 
 #[test]
-fn a_client_that_does_not_read_its_answers_keeps_its_place_for_seconds_only() {
+fn client_that_never_reads_responses_is_disconnected() {
     let lab = Lab::loopback();
     let mut node = lab.node(1);
     node.start();
     lab.one_cluster([&node]);
     let asks = b"GET /layout HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(1000);
     let mut deaf = node.connections(1, b"").expect("a connection").remove(0);
-    deaf.set_write_timeout(Some(Duration::from_secs(1))).expect("a limit");
+    deaf.set_write_timeout(Some(Duration::from_secs(1))).expect("the timeout is set");
     let (began, mut at) = (Instant::now(), 0);
     loop {
         match deaf.write(&asks[at..]) {
             Ok(sent) => at = (at + sent) % asks.len(),
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
-            // It was let go.
+            // The server closed the connection.
             Err(_) => break,
         }
-        assert!(began.elapsed() < Duration::from_secs(60), "it has its place still");
+        assert!(began.elapsed() < Duration::from_secs(60), "the connection is still open");
     }
     assert!(node.view().is_ok());
 }

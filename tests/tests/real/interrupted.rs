@@ -1,8 +1,8 @@
-//! Whole copies that are interrupted, on real processes: by the end of the receiver, of the donor, and
-//! of the room on the disk. What has come is kept, whoever goes on with it.
+//! Snapshot transfers that are interrupted by a crash of the receiver, a crash of the donor, or a
+//! full disk. The data already received is kept, even if another donor resumes the transfer.
 //!
-//! 64 MB in every run of the tests; `INTERRUPTED_MB=1024 cargo test --release -p quorate-tests --test
-//! real interrupted -- --nocapture` for the gigabyte, which an ignored test does as well.
+//! The database is 64 MB by default. For 1 GB, run `INTERRUPTED_MB=1024 tests/system.sh interrupted
+//! --nocapture`, or the ignored benchmark.
 
 use std::fs;
 use std::io::Write as _;
@@ -15,10 +15,10 @@ use serde_json::{Value, json};
 
 use super::databases::{data, is_there, post, with_database};
 
-/// How long anything may take on a busy machine, with a gigabyte to move.
+/// The timeout for every wait, sized for transferring 1 GB on a busy machine.
 const LONG: Duration = Duration::from_secs(120);
 
-/// `megabytes` of rows of two kilobytes, made by the database itself: what is sent is small.
+/// Inserts `megabytes` of 2 kB rows. SQLite generates the data, so the requests are small.
 fn fill(node: &Node, megabytes: u64) {
     let door = Door::to(node);
     let run = |sql: &str| {
@@ -32,7 +32,7 @@ fn fill(node: &Node, megabytes: u64) {
     }
 }
 
-/// How many rows there are, and the sum of something that each of them has.
+/// A fingerprint of the table, computed from a sample of its rows.
 fn content(node: &Node) -> Result<Value, String> {
     let sql = "SELECT count(*), sum(id), hex(group_concat(substr(v, 1, 1), '')) FROM big \
                WHERE id % 97 = 0";
@@ -40,7 +40,7 @@ fn content(node: &Node) -> Result<Value, String> {
     if code == 200 { Ok(body["results"][0]["rows"][0].clone()) } else { Err(body.to_string()) }
 }
 
-/// All copies are online, and all have the same content.
+/// Waits until all copies are online and have the same content.
 fn whole(nodes: &[Node]) {
     eventually("all copies are online", LONG, || {
         let (_, copies) = nodes[0].get("/db/demo/copies")?;
@@ -49,32 +49,32 @@ fn whole(nodes: &[Node]) {
         if count == nodes.len() { Ok(()) } else { Err(copies.to_string()) }
     });
     for node in nodes {
-        eventually(&format!("{} has all", node.name), LONG, || {
-            // A local read of any of them may be a little behind what was acknowledged.
+        eventually(&format!("{} has the same content as n1", node.name), LONG, || {
+            // Either local read may lag, so repeat both.
             let (held, expected) = (content(node)?, content(&nodes[0])?);
-            if held == expected { Ok(()) } else { Err("it has something else".to_owned()) }
+            if held == expected { Ok(()) } else { Err("the content differs".to_owned()) }
         });
     }
 }
 
 fn shard(node: &Node) -> PathBuf {
-    let shards = fs::read_dir(node.data.join("shards")).expect("it has shards");
-    shards.flatten().next().expect("it has one").path()
+    let shards = fs::read_dir(node.data.join("shards")).expect("the shards directory exists");
+    shards.flatten().next().expect("a shard directory").path()
 }
 
-/// Takes the copy of a node that does not run away from it.
+/// Deletes the copy of a stopped node.
 fn lose_copy(node: &Node) {
     for copy in fs::read_dir(shard(node)).expect("a directory").flatten() {
         fs::remove_dir_all(copy.path()).expect("removed");
     }
 }
 
-/// Bytes of a copy on its way.
+/// The number of snapshot bytes that the node has received so far.
 fn come(node: &Node) -> u64 {
     shard(node).join("incoming/copy.sqlite").metadata().map_or(0, |file| file.len())
 }
 
-/// Waits until so many bytes have come, as closely as a process can.
+/// Waits until the node has received `bytes`, polling fast to overshoot as little as possible.
 fn until_come(node: &Node, bytes: u64) {
     let began = Instant::now();
     while come(node) < bytes {
@@ -83,7 +83,7 @@ fn until_come(node: &Node, bytes: u64) {
     }
 }
 
-/// The numbers that follow a name in the lines of a log that hold some words.
+/// The values of the field `name` in the node's log lines that contain `words`.
 fn told(node: &Node, words: &str, name: &str) -> Vec<String> {
     let log = node.log();
     let lines = log.lines().filter(|line| line.contains(words));
@@ -94,10 +94,10 @@ fn told(node: &Node, words: &str, name: &str) -> Vec<String> {
     lines.filter_map(value).collect()
 }
 
-const BEGUN: &str = "a whole copy is fetched";
-const DONE: &str = "a whole copy has come";
+const BEGUN: &str = "snapshot transfer started";
+const DONE: &str = "snapshot transfer completed";
 
-/// Bytes that have crossed the loopback of the network.
+/// The number of bytes sent over the loopback interface of the client's namespace.
 fn crossed(door: &Door) -> u64 {
     door.inside(|| {
         let text = fs::read_to_string("/proc/thread-self/net/dev").unwrap_or_default();
@@ -117,37 +117,41 @@ fn goes_on_after_both_ends(megabytes: u64) {
     let door = Door::to(&nodes[0]);
     let before = crossed(&door);
     let began = Instant::now();
-    // It takes some seconds, in which it can be caught half-way.
+    // Limit the rate so that the transfer takes about six seconds and can be interrupted.
     let rate = ["--copy-rate", &(megabytes / 6).to_string()];
     nodes[2].start_with(&rate);
     until_come(&nodes[2], size / 4);
     nodes[2].kill();
     let first = come(&nodes[2]);
-    assert!(first < size, "it was killed on the way");
-    // Again, and now the donor ends: another one goes on.
+    assert!(first < size, "the receiver must be killed during the transfer");
+    // Resume, then kill the donor. Another donor must take over.
     nodes[2].start_with(&rate);
     until_come(&nodes[2], first.max(size / 2) + 2_000_000);
-    let donor = told(&nodes[2], BEGUN, "donor").pop().expect("it has said who gives");
-    let at = nodes.iter().position(|node| node.name == donor).expect("one of them");
+    let donor = told(&nodes[2], BEGUN, "donor").pop().expect("the donor is logged");
+    let at =
+        nodes.iter().position(|node| node.name == donor).expect("the donor is one of the nodes");
     nodes[at].kill();
     let second = come(&nodes[2]);
-    assert!(second < size, "its donor was killed on the way");
-    eventually("the copy comes from another", LONG, || {
+    assert!(second < size, "the donor must be killed during the transfer");
+    eventually("the transfer completes", LONG, || {
         let done = told(&nodes[2], DONE, "donor");
         if done.is_empty() { Err(nodes[2].log()) } else { Ok(()) }
     });
     let (took, moved) = (began.elapsed(), crossed(&door) - before);
-    let last = told(&nodes[2], DONE, "donor").pop().expect("it is done");
-    assert_ne!(last, donor, "another one went on: {}", nodes[2].log());
+    let last = told(&nodes[2], DONE, "donor").pop().expect("the completion is logged");
+    assert_ne!(last, donor, "another donor must finish the transfer: {}", nodes[2].log());
     let number = |name: &str| -> u64 {
         told(&nodes[2], DONE, name).pop().and_then(|n| n.parse().ok()).expect("a number")
     };
-    let (bytes, kept) = (number("bytes"), number("kept"));
-    // Of what has come some chunks differ between the two donors' files: their first, at least.
-    assert!(kept >= second / 10 * 9, "{kept} of {second} were kept, {bytes} in all");
+    let (bytes, kept) = (number("bytes"), number("reused_bytes"));
+    // Some chunks, at least the first, differ between the two donors' files and are fetched again.
+    assert!(
+        kept >= second / 10 * 9,
+        "reused {kept} of {second} received bytes; the snapshot has {bytes}"
+    );
     println!(
-        "{:.0} MB, interrupted at {:.0} MB and by the donor's end at {:.0} MB: {:.0} MB kept of what \
-         had come, {:.0} MB crossed the network in all, {:.1} s with both restarts",
+        "{:.0} MB snapshot, receiver killed at {:.0} MB, donor killed at {:.0} MB: {:.0} MB \
+         reused, {:.0} MB of network traffic, {:.1} s including both restarts",
         bytes as f64 / 1e6,
         first as f64 / 1e6,
         second as f64 / 1e6,
@@ -155,19 +159,19 @@ fn goes_on_after_both_ends(megabytes: u64) {
         moved as f64 / 1e6,
         took.as_secs_f64(),
     );
-    assert!(moved < bytes + bytes / 4, "{moved} bytes crossed the network for {bytes}");
+    assert!(moved < bytes + bytes / 4, "{moved} bytes of traffic for a snapshot of {bytes} bytes");
     nodes[at].start();
     whole(&nodes);
     comes_back_with_little(&mut nodes, megabytes);
 }
 
-/// A node that has missed 1,000 rows gets those, not the database.
+/// Checks that a node that missed 1,000 rows gets a delta sync, not a full sync.
 fn comes_back_with_little(nodes: &mut [Node], megabytes: u64) {
     let copies = told(&nodes[2], DONE, "bytes").len();
     nodes[2].kill();
     for id in 0..1000 {
         let body = json!({ "sql": "INSERT INTO t VALUES (?, 1, 1)", "args": [id] });
-        eventually("it is written", LONG, || {
+        eventually("the row is inserted", LONG, || {
             match post(&nodes[id % 2], "/db/demo/execute", &body)? {
                 (200, _) => Ok(()),
                 (400, said) if is_there(&said) => Ok(()),
@@ -178,7 +182,7 @@ fn comes_back_with_little(nodes: &mut [Node], megabytes: u64) {
     let door = Door::to(&nodes[0]);
     let (before, began) = (crossed(&door), Instant::now());
     nodes[2].start();
-    eventually("it has all rows", LONG, || {
+    eventually("n3 has all rows", LONG, || {
         let (code, body) =
             post(&nodes[2], "/db/demo/query", &json!({ "sql": "SELECT count(*) FROM t" }))?;
         let held = &body["results"][0]["rows"][0][0];
@@ -186,33 +190,33 @@ fn comes_back_with_little(nodes: &mut [Node], megabytes: u64) {
     });
     let (took, moved) = (began.elapsed(), crossed(&door) - before);
     println!(
-        "back after 1,000 missed rows of {megabytes} MB: {:.0} kB crossed the network, heartbeats and \
-         the looking in it, {} ms",
+        "catching up on 1,000 rows of a {megabytes} MB database: {:.0} kB of traffic, including \
+         heartbeats and polling, in {} ms",
         moved as f64 / 1e3,
         took.as_millis()
     );
     assert!(moved < 3_000_000, "{moved} bytes");
-    assert_eq!(told(&nodes[2], DONE, "bytes").len(), copies, "no whole copy was fetched");
+    assert_eq!(told(&nodes[2], DONE, "bytes").len(), copies, "no full sync may occur");
     whole(nodes);
 }
 
 #[test]
-fn a_copy_goes_on_where_it_was_when_its_receiver_and_its_donor_were_killed() {
+fn transfer_resumes_after_receiver_and_donor_are_killed() {
     let megabytes = std::env::var("INTERRUPTED_MB").ok().and_then(|mb| mb.parse().ok());
     goes_on_after_both_ends(megabytes.unwrap_or(64));
 }
 
 #[test]
-#[ignore = "figures: takes minutes and 5 GB of disk"]
-fn figures_of_an_interrupted_copy_of_a_gigabyte() {
+#[ignore = "benchmark: takes minutes and 5 GB of disk"]
+fn bench_interrupted_transfer_of_a_gigabyte() {
     goes_on_after_both_ends(1024);
 }
 
-/// A file system of its own, unmounted when dropped.
+/// A tmpfs, unmounted when dropped.
 struct Disk(PathBuf);
 
 impl Disk {
-    /// `None`, and says so: this user may not mount anything here.
+    /// Prints a notice and returns `None` if mounting is not permitted.
     fn mount(at: &Path, megabytes: u32) -> Option<Self> {
         fs::create_dir_all(at).expect("a directory");
         let options = format!("size={megabytes}m,mode=700");
@@ -228,7 +232,7 @@ impl Disk {
     fn resize(&self, megabytes: u32) {
         let options = format!("remount,size={megabytes}m");
         let resized = Command::new("mount").args(["-o", &options]).arg(&self.0).status();
-        assert!(resized.is_ok_and(|status| status.success()), "it is not resized");
+        assert!(resized.is_ok_and(|status| status.success()), "failed to resize the tmpfs");
     }
 }
 
@@ -238,16 +242,16 @@ impl Drop for Disk {
     }
 }
 
-/// Free and all bytes of a file system.
+/// The free and total bytes of the file system that contains `at`.
 fn room(at: &Path) -> (u64, u64) {
     let disk = rustix::fs::statvfs(at).expect("a file system");
     (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize)
 }
 
-const NO_ROOM: &str = "a copy cannot be written here";
+const NO_ROOM: &str = "cannot write the received snapshot";
 
 #[test]
-fn a_copy_for_which_there_is_no_room_says_so_and_comes_by_itself_once_there_is() {
+fn transfer_reports_insufficient_disk_space_and_resumes_when_space_is_freed() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(3);
     let Some(disk) = Disk::mount(&nodes[2].data, 400) else { return };
@@ -259,13 +263,13 @@ fn a_copy_for_which_there_is_no_room_says_so_and_comes_by_itself_once_there_is()
     whole(&nodes);
     assert_eq!(nodes[2].stop(), 0);
     lose_copy(&nodes[2]);
-    // No room for all of it from the beginning.
+    // The snapshot does not fit to begin with.
     let (free, all) = room(&nodes[2].data);
     let used = (all - free) >> 20;
-    let megabytes = |bytes: u64| u32::try_from(bytes).expect("not so large");
+    let megabytes = |bytes: u64| u32::try_from(bytes).expect("the size fits in u32");
     disk.resize(megabytes(used + 24));
     nodes[2].start_with(&["--copy-rate", "8"]);
-    eventually("it says what is missing", LONG, || {
+    eventually("the status reports the lack of disk space", LONG, || {
         let (_, copies) = nodes[0].get("/db/demo/copies")?;
         let own = copies.as_array().into_iter().flatten().find(|copy| copy["server"] == "n3");
         let text = own.map(ToString::to_string).unwrap_or_default();
@@ -273,11 +277,11 @@ fn a_copy_for_which_there_is_no_room_says_so_and_comes_by_itself_once_there_is()
     });
     let log = nodes[2].log();
     assert!(log.contains(NO_ROOM) && log.contains("are free"), "{log}");
-    assert!(nodes[2].is_running(), "the rest of the node goes on");
-    assert_eq!(come(&nodes[2]), 0, "nothing is begun that cannot end");
+    assert!(nodes[2].is_running(), "the node must keep running");
+    assert_eq!(come(&nodes[2]), 0, "a transfer that cannot fit must not start");
     let more = json!({ "sql": "INSERT INTO big (v) VALUES (x'00')" });
     assert_eq!(post(&nodes[1], "/db/demo/execute", &more).map(|a| a.0), Ok(200));
-    // There is room, and somebody else takes it while the copy comes.
+    // The snapshot fits, but another file takes the space during the transfer.
     let before = told(&nodes[2], NO_ROOM, "shard").len();
     disk.resize(megabytes(used + 90));
     until_come(&nodes[2], 4_000_000);
@@ -288,21 +292,27 @@ fn a_copy_for_which_there_is_no_room_says_so_and_comes_by_itself_once_there_is()
         if free <= all / 20 {
             break;
         }
-        taken.write_all(&vec![1; 1 << 20]).expect("there is room for it");
+        taken.write_all(&vec![1; 1 << 20]).expect("the filler is written");
     }
-    let taken_in_time = eventually("it stops for want of room, or is done", LONG, || {
-        let failed = told(&nodes[2], NO_ROOM, "shard").len() > before;
-        let done = !told(&nodes[2], DONE, "bytes").is_empty();
-        if failed || done { Ok(failed) } else { Err(nodes[2].log()) }
-    });
-    assert!(nodes[2].is_running(), "it never takes the room of the logs: {}", nodes[2].log());
+    let taken_in_time =
+        eventually("the transfer runs out of disk space or completes", LONG, || {
+            let failed = told(&nodes[2], NO_ROOM, "shard").len() > before;
+            let done = !told(&nodes[2], DONE, "bytes").is_empty();
+            if failed || done { Ok(failed) } else { Err(nodes[2].log()) }
+        });
+    assert!(
+        nodes[2].is_running(),
+        "the transfer must not use the space reserved for the logs: {}",
+        nodes[2].log()
+    );
     let had = come(&nodes[2]);
-    // What is still open takes its room for as long.
+    // A deleted file occupies disk space until it is closed.
     drop(taken);
     fs::remove_file(&hog).expect("removed");
     whole(&nodes);
-    let kept = told(&nodes[2], DONE, "kept").pop().and_then(|kept| kept.parse::<u64>().ok());
-    println!("stopped by a full disk at {had} bytes, of which {kept:?} were kept");
+    let kept =
+        told(&nodes[2], DONE, "reused_bytes").pop().and_then(|kept| kept.parse::<u64>().ok());
+    println!("disk full after {had} bytes, of which {kept:?} were reused");
     let kept = kept.expect("a number");
     assert!(!taken_in_time || kept >= had / 10 * 9, "{kept} of {had}");
     let (code, said) = lab.run(1, &["verify", "demo", "--data", &data(&nodes[2])]);
@@ -310,7 +320,7 @@ fn a_copy_for_which_there_is_no_room_says_so_and_comes_by_itself_once_there_is()
 }
 
 #[test]
-fn a_file_that_does_not_fit_is_refused_and_the_node_goes_on_writing() {
+fn restore_that_does_not_fit_is_rejected_and_writes_continue() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(1);
     let Some(_disk) = Disk::mount(&nodes[0].data, 64) else { return };
@@ -328,8 +338,8 @@ fn a_file_that_does_not_fit_is_refused_and_the_node_goes_on_writing() {
     assert_eq!(post(node, "/db/demo/execute", &table).map(|a| a.0), Ok(200));
     write();
     let (free, _) = room(&node.data);
-    // One that is too long as it is, and one for which there is room once: it is staged beside
-    // itself.
+    // The first file exceeds the free space. The second fits once, but a restore also stages a
+    // second copy.
     for megabytes in [200, (free >> 20) * 2 / 3] {
         let file = lab.path(&format!("{megabytes}.sqlite"));
         let conn = rusqlite::Connection::open(&file).expect("a database");
@@ -344,22 +354,22 @@ fn a_file_that_does_not_fit_is_refused_and_the_node_goes_on_writing() {
         let (code, said) = lab.run(1, &["restore", "demo", &file, "--yes", "--data", &of]);
         assert!(code != 0 && said.contains("No space left"), "{code}: {said}");
         write();
-        // The system frees the room of a large file beside the answer.
-        eventually("the file's room is free again", LONG, || match room(&node.data).0 {
+        // The space of a large file may be freed after the response is sent.
+        eventually("the disk space is freed", LONG, || match room(&node.data).0 {
             now if now + (8 << 20) > free => Ok(()),
-            now => Err(format!("{megabytes} MB: {now} bytes are free, and {free} were")),
+            now => Err(format!("{megabytes} MB: {now} bytes are free, {free} before")),
         });
     }
     assert!(node.is_running(), "{}", node.log());
 }
 
 #[test]
-fn a_disk_that_fills_while_its_node_writes_loses_nothing_and_it_goes_on_once_there_is_room() {
+fn full_disk_during_writes_loses_nothing_and_recovers_when_space_is_freed() {
     fills_while_it_writes(false);
 }
 
 #[test]
-fn while_the_disk_of_an_owner_is_full_the_others_write() {
+fn other_nodes_accept_writes_while_the_owners_disk_is_full() {
     fills_while_it_writes(true);
 }
 
@@ -374,10 +384,10 @@ fn fills_while_it_writes(others_write: bool) {
     let run = |node: &Node, sql: &str| post(node, "/db/demo/execute", &json!({ "sql": sql }));
     let made = run(&nodes[0], "CREATE TABLE big (id INTEGER PRIMARY KEY, v BLOB)");
     assert_eq!(made.map(|answer| answer.0), Ok(200));
-    // Through the node whose disk fills, for as long as it takes them.
+    // Write through the node with the small disk until it rejects writes.
     let insert = "INSERT INTO big (v) VALUES (randomblob(300000))";
     let mut acknowledged = 0;
-    eventually("it says why it takes no more", LONG, || {
+    eventually("the node logs that its disk is full", LONG, || {
         while matches!(run(&nodes[0], insert), Ok((200, _))) && acknowledged < 200 {
             acknowledged += 1;
         }
@@ -388,7 +398,7 @@ fn fills_while_it_writes(others_write: bool) {
     assert!(acknowledged > 3, "{acknowledged}: {}", nodes[0].log());
     let last = "INSERT INTO big (v) VALUES (x'00')";
     if others_write {
-        eventually("the others write", LONG, || match run(&nodes[1], last)? {
+        eventually("the other nodes accept writes", LONG, || match run(&nodes[1], last)? {
             (200, _) => Ok(()),
             other => Err(format!("{other:?}")),
         });
@@ -400,8 +410,9 @@ fn fills_while_it_writes(others_write: bool) {
         held.filter(|_| code == 200).ok_or_else(|| body.to_string())
     };
     disk.resize(400);
-    // Without room for its log a node stops, and says so; without room for a copy alone it goes on.
-    eventually("it writes", LONG, || {
+    // The node exits with code 7 if its log ran out of space, and keeps running if only its copy
+    // did.
+    eventually("n1 accepts writes", LONG, || {
         if !nodes[0].is_running() {
             assert_eq!(nodes[0].exit_code(), 7, "{}", nodes[0].log());
             nodes[0].start();
@@ -413,8 +424,8 @@ fn fills_while_it_writes(others_write: bool) {
     });
     lab.one_cluster(&nodes);
     whole(&nodes);
-    let held = count(&nodes[0]).expect("it answers");
-    assert!(held >= acknowledged, "{acknowledged} were acknowledged, {held} are there");
+    let held = count(&nodes[0]).expect("a response");
+    assert!(held >= acknowledged, "{acknowledged} rows were acknowledged, but only {held} exist");
     assert_eq!(count(&nodes[0]), count(&nodes[1]));
     let (code, said) = lab.run(1, &["verify", "demo", "--data", &data(&nodes[0])]);
     assert_eq!(code, 0, "{said}");

@@ -1,10 +1,11 @@
-//! Servers that die and servers that stop.
+//! Servers that leave a cluster, by crashing or by shutting down gracefully.
 
 use std::time::Duration;
 
 use quorate_tests::{Lab, Node, View, eventually, hazelcast};
 
-/// A file under which nobody is unreachable for five minutes: what is noticed before was said.
+/// Writes a configuration with a five-minute heartbeat timeout. Any departure noticed sooner must
+/// have been announced by the server.
 fn patient(lab: &Lab) -> String {
     let limit = "<properties><property name=\"hazelcast.max.no.heartbeat.seconds\">300</property>\
                  </properties></hazelcast>";
@@ -28,14 +29,14 @@ fn dynamic(lab: &Lab, count: usize) -> Vec<Node> {
     nodes
 }
 
-/// Takes the node of that name out of the list.
+/// Removes the node called `name` from the list and returns it.
 fn take(nodes: &mut Vec<Node>, name: &str) -> Node {
     let at = nodes.iter().position(|n| n.name == name).expect("a node of that name");
     nodes.remove(at)
 }
 
 #[test]
-fn a_killed_static_server_is_away_and_still_counted() {
+fn killed_static_server_is_away_and_remains_a_voter() {
     let lab = Lab::loopback();
     let mut nodes = cluster(&lab, 3);
     let gone = nodes
@@ -44,22 +45,26 @@ fn a_killed_static_server_is_away_and_still_counted() {
             n.kill();
             n.name.clone()
         })
-        .expect("a third");
+        .expect("a third node");
     let away = |v: &View| v.with_status("AWAY") == [gone.as_str()] && v.no_quorum.is_none();
     for node in &nodes {
-        let view = lab.until(node, "sees it AWAY", away);
+        let view = lab.until(node, "shows the killed server as AWAY", away);
         assert_eq!(view.servers.len(), 3);
-        assert_eq!((view.quorum.voters, view.quorum.needed), (3, 2), "still counted");
+        assert_eq!(
+            (view.quorum.voters, view.quorum.needed),
+            (3, 2),
+            "the server must remain a voter"
+        );
     }
 }
 
 #[test]
-fn dynamic_servers_killed_one_at_a_time_leave_a_cluster_of_one_that_decides() {
+fn dynamic_cluster_shrinks_to_one_server_and_keeps_its_quorum() {
     let lab = Lab::loopback();
     let mut nodes = dynamic(&lab, 3);
     take(&mut nodes, "n3").kill();
     let view = lab.one_cluster(&nodes);
-    assert_eq!(view.quorum.voters, 2, "the quorum is smaller");
+    assert_eq!(view.quorum.voters, 2, "the killed server must no longer be a voter");
     let tie_breaker = view.tie_breaker().expect("two voters have a tie-breaker").to_owned();
     let other = if tie_breaker == "n1" { "n2" } else { "n1" };
     take(&mut nodes, other).kill();
@@ -67,11 +72,11 @@ fn dynamic_servers_killed_one_at_a_time_leave_a_cluster_of_one_that_decides() {
     assert_eq!((view.quorum.voters, view.quorum.needed), (1, 1));
     let (code, said) =
         lab.run(1, &["server", "set-static", &tie_breaker, "--data", &data(&nodes[0])]);
-    assert_eq!(code, 0, "and it still decides: {said}");
+    assert_eq!(code, 0, "the last server must still commit changes: {said}");
 }
 
 #[test]
-fn the_survivor_of_the_tie_breaker_says_no_quorum_and_whom_it_needs() {
+fn losing_the_tie_breaker_of_two_reports_no_quorum_and_names_it() {
     let lab = Lab::loopback();
     let mut nodes = dynamic(&lab, 2);
     let view = lab.one_cluster(&nodes);
@@ -79,21 +84,21 @@ fn the_survivor_of_the_tie_breaker_says_no_quorum_and_whom_it_needs() {
     let mut gone = take(&mut nodes, &tie_breaker);
     gone.kill();
     let survivor = &nodes[0];
-    let view = lab.until(survivor, "says NoQuorum", |v| {
+    let view = lab.until(survivor, "reports that it has no quorum", |v| {
         v.no_quorum.as_ref().is_some_and(|q| q.missing == [tie_breaker.clone()])
     });
-    assert_eq!(view.servers.len(), 2, "it removed nobody");
+    assert_eq!(view.servers.len(), 2, "no server may be removed without a quorum");
     let (code, body) = survivor.get("/readyz").expect("readyz");
     let reason = body["reason"].as_str().unwrap_or_default().to_owned();
     assert!(code == 503 && reason.contains("NoQuorum") && reason.contains(&tie_breaker), "{body}");
-    // The other order is no end: it comes back, and all is well.
+    // The cluster recovers when the tie-breaker returns.
     gone.start();
     nodes.push(gone);
     lab.one_cluster(&nodes);
 }
 
 #[test]
-fn a_static_set_of_five_that_loses_three_refuses_and_says_who_is_missing() {
+fn losing_three_of_five_static_servers_rejects_changes_and_names_them() {
     let lab = Lab::loopback();
     let mut nodes = cluster(&lab, 5);
     for node in &mut nodes[2..] {
@@ -101,7 +106,7 @@ fn a_static_set_of_five_that_loses_three_refuses_and_says_who_is_missing() {
     }
     for node in &nodes[..2] {
         let missing = ["n3", "n4", "n5"].map(str::to_owned);
-        lab.until(node, "names the three", |v| {
+        lab.until(node, "names the three missing servers", |v| {
             v.no_quorum.as_ref().is_some_and(|q| sorted(&q.missing) == missing && q.voters == 5)
         });
     }
@@ -111,30 +116,30 @@ fn a_static_set_of_five_that_loses_three_refuses_and_says_who_is_missing() {
 }
 
 #[test]
-fn a_static_server_that_stops_is_away_at_once() {
+fn stopped_static_server_is_away_immediately() {
     let lab = Lab::loopback();
     let file = patient(&lab);
     let mut nodes: Vec<Node> = (1..=3).map(|n| lab.node(n).with(["--config", &file])).collect();
     nodes.iter_mut().for_each(Node::start);
     let view = lab.one_cluster(&nodes);
-    // The hardest to miss: the coordinator itself.
+    // The hardest case is the coordinator itself.
     let coordinator = view.coordinator_name().expect("a coordinator").to_owned();
     let mut leaving = take(&mut nodes, &coordinator);
     let (code, said) = lab.run(1, &["stop", "--data", &data(&leaving)]);
     assert_eq!(code, 0, "{said}");
-    assert!(said.contains("left in good order"), "{said}");
+    assert!(said.contains("shut down gracefully"), "{said}");
     assert_eq!(leaving.exit_code(), 0);
-    let view = lab.until(&nodes[0], "sees it AWAY", |v| {
+    let view = lab.until(&nodes[0], "shows the old coordinator as AWAY", |v| {
         v.with_status("AWAY") == [coordinator.as_str()]
             && v.coordinator_name() != Some(&coordinator)
     });
     assert_eq!(view.quorum.voters, 3);
-    assert!(!leaving.data.join("node.json").exists(), "nothing points to a node that is gone");
+    assert!(!leaving.data.join("node.json").exists(), "node.json must be removed on exit");
 }
 
-/// Each of the two is the tie-breaker of half of the databases.
+/// Each server is the tie-breaker for half of the databases.
 #[test]
-fn of_two_dynamic_servers_either_stops_and_the_other_writes_to_all_databases() {
+fn either_of_two_dynamic_servers_can_stop_and_all_databases_stay_writable() {
     for leaver in ["n1", "n2"] {
         let lab = Lab::loopback();
         let mut nodes = dynamic(&lab, 2);
@@ -145,7 +150,7 @@ fn of_two_dynamic_servers_either_stops_and_the_other_writes_to_all_databases() {
                 let (code, said) = lab.run(1, &[args, &["--data", &data(&nodes[0])]].concat());
                 assert_eq!(code, 0, "{said}");
             }
-            eventually("both copies are whole", Duration::from_secs(20), || {
+            eventually("both copies are online", Duration::from_secs(20), || {
                 let (_, copies) = nodes[0].get(&format!("/db/{name}/copies"))?;
                 let whole = copies.as_array().is_some_and(|all| {
                     all.len() == 2 && all.iter().all(|copy| copy["status"] == "ONLINE")
@@ -155,18 +160,18 @@ fn of_two_dynamic_servers_either_stops_and_the_other_writes_to_all_databases() {
         }
         let mut leaving = take(&mut nodes, leaver);
         let (code, said) = lab.run(1, &["stop", "--data", &data(&leaving)]);
-        assert!(code == 0 && said.contains("left in good order"), "{code}: {said}");
+        assert!(code == 0 && said.contains("shut down gracefully"), "{code}: {said}");
         assert_eq!(leaving.exit_code(), 0);
         for name in names {
             let insert = "INSERT INTO t VALUES (1)";
             let (code, said) = lab.run(1, &["sql", name, insert, "--data", &data(&nodes[0])]);
-            assert_eq!(code, 0, "{leaver} has left, {name}: {said}");
+            assert_eq!(code, 0, "writing to {name} after {leaver} has left: {said}");
         }
     }
 }
 
 #[test]
-fn a_dynamic_server_that_is_terminated_is_removed_at_once() {
+fn terminated_dynamic_server_is_removed_immediately() {
     let lab = Lab::loopback();
     let (file, dynamic) = (patient(&lab), lab.dynamic());
     let flags = ["--config", &file, "--db-config", &dynamic];
@@ -177,20 +182,21 @@ fn a_dynamic_server_that_is_terminated_is_removed_at_once() {
     assert_eq!(
         take(&mut nodes, "n2").stop(),
         0,
-        "SIGTERM leaves in good order, and SIGHUP does nothing"
+        "SIGTERM must shut down gracefully, and SIGHUP must not stop the node"
     );
     let view = lab.one_cluster(&nodes);
     assert_eq!(view.quorum.voters, 2);
 }
 
 #[test]
-fn a_second_signal_stops_at_once() {
+fn second_signal_stops_the_node_immediately() {
     let lab = Lab::loopback();
     let mut nodes = cluster(&lab, 3);
-    // Nobody answers, and nobody is gone yet: it has to wait for the others.
+    // The peers are frozen but not yet considered failed, so the graceful shutdown has to wait for
+    // them.
     nodes[1..].iter().for_each(Node::freeze);
     nodes[0].terminate();
-    eventually("it has heard the first", Duration::from_secs(20), || {
+    eventually("the node has handled the first signal", Duration::from_secs(20), || {
         let log = nodes[0].log();
         if log.contains("a second signal stops immediately") { Ok(()) } else { Err(log) }
     });

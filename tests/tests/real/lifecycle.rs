@@ -27,7 +27,7 @@ fn every_test_in_the_conformance_table_exists() {
 }
 
 #[test]
-fn traffic_between_nodes_is_encrypted_with_and_without_the_encryption_fragment() {
+fn peer_traffic_is_encrypted_with_and_without_symmetric_encryption_config() {
     let fragment = "<symmetric-encryption enabled='true'><algorithm>PBEWithMD5AndDES</algorithm>\
         <salt>s</salt><password>p</password><iteration-count>19</iteration-count>\
         </symmetric-encryption>";

@@ -20,7 +20,7 @@ fn insert_through(lab: &Lab, proxy: &Proxy, authorization: &str, id: i64) {
     let execute = json!({ "type": "execute", "stmt": { "sql": insert(id) } });
     let body = json!({ "requests": [execute, { "type": "close" }] }).to_string();
     let (code, answer) =
-        proxy.send(lab, "POST", "/db/demo/v2/pipeline", authorization, &body).expect("an answer");
+        proxy.send(lab, "POST", "/db/demo/v2/pipeline", authorization, &body).expect("a response");
     assert!(code == 200 && !answer.contains("error"), "{code} {answer}");
 }
 
@@ -66,7 +66,7 @@ fn the_proxy_and_the_shell_fail_over_with_a_password_and_users() {
     let mut nodes = with_database_on(&lab, nodes.collect());
     let token = token_of(&lab, &nodes[0], "ada", "admin");
     let proxy = Proxy::start(&lab, "proxy", &["--data", &data(&nodes[0])]);
-    assert_eq!(proxy.send(&lab, "GET", "/readyz", "", "").expect("an answer").0, 200);
+    assert_eq!(proxy.send(&lab, "GET", "/readyz", "", "").expect("a response").0, 200);
     kill_first_node_under_a_shell(&lab, &mut nodes);
     insert_through(&lab, &proxy, "", 3);
     // The proxy first sees this token when the only node that it was given is down.

@@ -1,6 +1,6 @@
-//! Real processes, real multicast, real cuts in the wire.
+//! System tests: real processes, multicast and network partitions.
 //!
-//! Every test makes the network that its nodes live in and takes it away; see `quorate_tests`.
+//! Each test creates its own network namespaces and removes them afterwards; see `quorate_tests`.
 
 mod addresses;
 mod alembic;

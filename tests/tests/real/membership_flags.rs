@@ -54,7 +54,7 @@ fn a_client_outside_nat_fails_over_to_the_advertised_addresses() {
         assert_eq!(second.address, "10.77.0.2:12434");
         let http = format!("http://{}", second.http.as_ref().expect("an HTTP address"));
         let (code, status) = lab.run(4, &["status", "--http", &http, "--token", &token]);
-        assert!(code == 0 && status.contains("asked n2"), "{status}");
+        assert!(code == 0 && status.contains("node n2 ("), "{status}");
 
         let url = format!("quorate://10.77.0.1:12424/demo?token={token}&timeout-ms=30000");
         lab.run_async(4, async || {

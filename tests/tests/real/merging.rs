@@ -1,9 +1,9 @@
-//! Two clusters of one name meet.
+//! Merging two clusters that have the same group name.
 
 use quorate_tests::{Lab, Node};
 
 #[test]
-fn two_empty_clusters_of_one_name_become_one() {
+fn two_empty_clusters_of_the_same_group_merge() {
     let lab = Lab::wired(4);
     lab.cut(&[3, 4]);
     let mut nodes = lab.nodes(4);
@@ -12,14 +12,21 @@ fn two_empty_clusters_of_one_name_become_one() {
     assert_ne!(one.cluster, other.cluster);
     lab.heal();
     let all = lab.one_cluster(&nodes);
-    assert!(all.cluster == one.cluster || all.cluster == other.cluster, "one of the two goes on");
+    assert!(
+        all.cluster == one.cluster || all.cluster == other.cluster,
+        "one of the two cluster ids must survive"
+    );
     let dissolved = if all.cluster == one.cluster { &nodes[2..] } else { &nodes[..2] };
     for node in dissolved {
         let id = &all.server(&node.name).expect("a server").id;
         let before = if all.cluster == one.cluster { &other } else { &one };
-        assert_ne!(Some(id), before.server(&node.name).map(|s| &s.id), "with a new id");
-        let aside =
-            std::fs::read_dir(node.data.join("backup/clusters")).expect("what it held is kept");
+        assert_ne!(
+            Some(id),
+            before.server(&node.name).map(|s| &s.id),
+            "a server of the dissolved cluster must get a new id"
+        );
+        let aside = std::fs::read_dir(node.data.join("backup/clusters"))
+            .expect("the old state is archived");
         assert_eq!(aside.count(), 1);
     }
 }

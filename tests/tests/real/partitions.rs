@@ -1,11 +1,12 @@
-//! Cuts in the wire: only one side decides, and all is one again when it is healed.
+//! Network partitions: only one side can change the cluster configuration, and the cluster
+//! converges after the partition heals.
 
 use std::time::Duration;
 
 use quorate_tests::{Lab, Node, holds_for};
 
 #[test]
-fn of_two_dynamic_nodes_cut_apart_only_the_tie_breakers_side_decides() {
+fn only_the_tie_breakers_side_of_two_dynamic_nodes_keeps_a_quorum() {
     let lab = Lab::wired(2);
     let file = lab.dynamic();
     let mut nodes: Vec<Node> = (1..=2).map(|n| lab.node(n).with(["--db-config", &file])).collect();
@@ -14,11 +15,11 @@ fn of_two_dynamic_nodes_cut_apart_only_the_tie_breakers_side_decides() {
     let winner = usize::from(before.tie_breaker() == Some("n2"));
     let (winner, loser) = (&nodes[winner], &nodes[1 - winner]);
     lab.unplug(2);
-    lab.until(winner, "goes on alone", |v| v.servers.len() == 1 && v.no_quorum.is_none());
+    lab.until(winner, "continues alone", |v| v.servers.len() == 1 && v.no_quorum.is_none());
     lab.until(loser, "has no quorum", |v| {
         v.no_quorum.as_ref().is_some_and(|q| q.missing == [winner.name.clone()])
     });
-    holds_for("the other side decides nothing", Duration::from_secs(3), || {
+    holds_for("the side without a quorum changes nothing", Duration::from_secs(3), || {
         let view = loser.view()?;
         let idle = view.version == before.version && view.servers.len() == 2;
         if idle { Ok(()) } else { Err(format!("{view:#?}")) }
@@ -29,18 +30,18 @@ fn of_two_dynamic_nodes_cut_apart_only_the_tie_breakers_side_decides() {
 }
 
 #[test]
-fn a_minority_of_three_neither_removes_nor_changes_anything_and_converges() {
+fn minority_changes_nothing_and_converges_after_healing() {
     let lab = Lab::wired(3);
     let file = lab.dynamic();
     let mut nodes: Vec<Node> = (1..=3).map(|n| lab.node(n).with(["--db-config", &file])).collect();
     nodes.iter_mut().for_each(Node::start);
     let before = lab.one_cluster(&nodes);
-    // The coordinator is cut off: the one that would have the most to say.
+    // Isolate the coordinator, the node most likely to attempt a change.
     let cut = before.coordinator_name().expect("a coordinator").to_owned();
-    let number = 1 + nodes.iter().position(|n| n.name == cut).expect("that node");
+    let number = 1 + nodes.iter().position(|n| n.name == cut).expect("the coordinator's node");
     lab.unplug(number);
     let minority = &nodes[number - 1];
-    lab.until(minority, "names both others", |v| {
+    lab.until(minority, "reports both other servers as missing", |v| {
         v.no_quorum.as_ref().is_some_and(|q| q.missing.len() == 2 && !q.missing.contains(&cut))
     });
     let data = minority.data.display().to_string();
@@ -50,9 +51,9 @@ fn a_minority_of_three_neither_removes_nor_changes_anything_and_converges() {
     assert!(said.contains("no quorum") && said.contains(victim), "{said}");
     let majority: Vec<&Node> = nodes.iter().filter(|n| n.name != cut).collect();
     for node in &majority {
-        lab.until(node, "removes the one cut off", |v| v.servers.len() == 2);
+        lab.until(node, "removes the isolated server", |v| v.servers.len() == 2);
     }
-    holds_for("the minority removes nobody", Duration::from_secs(3), || {
+    holds_for("the minority removes no server", Duration::from_secs(3), || {
         let view = minority.view()?;
         let idle = view.version == before.version && view.servers.len() == 3;
         if idle { Ok(()) } else { Err(format!("{view:#?}")) }
@@ -63,20 +64,23 @@ fn a_minority_of_three_neither_removes_nor_changes_anything_and_converges() {
 }
 
 #[test]
-fn a_frozen_coordinator_is_replaced_and_does_not_disturb_when_it_wakes() {
+fn frozen_coordinator_is_replaced_and_does_not_disrupt_on_resume() {
     let lab = Lab::loopback();
     let mut nodes = lab.nodes(3);
     nodes.iter_mut().for_each(Node::start);
     let before = lab.one_cluster(&nodes);
     let name = before.coordinator_name().expect("a coordinator").to_owned();
-    let frozen = nodes.iter().position(|n| n.name == name).expect("that node");
+    let frozen = nodes.iter().position(|n| n.name == name).expect("the coordinator's node");
     nodes[frozen].freeze();
     let other = &nodes[(frozen + 1) % 3];
-    let led = lab.until(other, "has another coordinator", |v| {
+    let led = lab.until(other, "has a new coordinator", |v| {
         v.coordinator.is_some() && v.coordinator != before.coordinator && v.no_quorum.is_none()
     });
     nodes[frozen].thaw();
     let after = lab.one_cluster(&nodes);
     assert_eq!(after.cluster, before.cluster);
-    assert_eq!(after.coordinator, led.coordinator, "who wakes up follows");
+    assert_eq!(
+        after.coordinator, led.coordinator,
+        "the resumed node must follow the new coordinator"
+    );
 }

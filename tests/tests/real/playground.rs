@@ -1,4 +1,5 @@
-//! `quorate playground`: its nodes are killed and frozen, nothing is lost, and nothing stays behind.
+//! `quorate playground`: no write is lost while nodes are killed and frozen, and no process or file
+//! is left behind.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -11,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// A directory for its scratch directory, so that it is seen whether that goes.
+/// Creates a directory to use as `TMPDIR`, so that tests can check that the playground cleans up.
 fn scratch(lab: &Lab) -> String {
     let path = lab.path("tmp");
     fs::create_dir_all(&path).expect("a directory");
@@ -19,10 +20,10 @@ fn scratch(lab: &Lab) -> String {
 }
 
 fn is_empty(dir: &str) -> bool {
-    fs::read_dir(dir).expect("it is there").next().is_none()
+    fs::read_dir(dir).expect("the directory exists").next().is_none()
 }
 
-/// The processes whose command line names this directory, other than the test itself.
+/// The `quorate start` processes whose command line mentions `dir`.
 fn processes(dir: &str) -> Vec<String> {
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc").expect("/proc").flatten() {
@@ -35,7 +36,7 @@ fn processes(dir: &str) -> Vec<String> {
     found
 }
 
-/// The number before a word.
+/// Parses the number that precedes `word` in `text`.
 fn before(text: &str, word: &str) -> u64 {
     let words: Vec<&str> = text.split([' ', ',', ';', '\n']).filter(|w| !w.is_empty()).collect();
     let at =
@@ -44,7 +45,7 @@ fn before(text: &str, word: &str) -> u64 {
 }
 
 #[test]
-fn nodes_are_killed_frozen_stopped_and_started_and_no_write_fails_or_is_lost() {
+fn scripted_faults_cause_no_failed_or_lost_write() {
     let lab = Lab::loopback();
     let tmp = scratch(&lab);
     let script = "wait 1; kill 2; wait 1.5; start 2; wait 2; freeze 1 4; wait 6; stop 3; wait 1.5; start 3; \
@@ -72,31 +73,31 @@ fn nodes_are_killed_frozen_stopped_and_started_and_no_write_fails_or_is_lost() {
     ] {
         assert!(said.contains(event), "{event}: {said}");
     }
-    assert!(is_empty(&tmp), "its directory is gone");
+    assert!(is_empty(&tmp), "the scratch directory must be removed");
     assert_eq!(processes(&tmp), Vec::<String>::new());
 }
 
 #[test]
-fn writes_that_find_no_quorum_are_told_by_the_exit_code_and_nothing_is_lost() {
+fn writes_rejected_without_quorum_set_the_exit_code_and_nothing_is_lost() {
     let lab = Lab::loopback();
     let script = "wait 0.5; kill 1; kill 2; wait 3; start 1; start 2; wait 6; quit";
     let (code, said, errors) = lab.run_with(1, &["playground", "--script", script], &[], "");
     let last = said.lines().last().expect("a summary");
     assert_eq!((before(last, "errors"), before(last, "lost")), (0, 0), "{said}{errors}");
-    // What is refused, and what is only answered late, is a matter of moments.
+    // Whether a write is rejected or only delayed depends on timing.
     let refused = before(last, "refused");
     assert_eq!(code, if refused > 0 { 4 } else { 0 }, "{said}{errors}");
 }
 
-/// Starts one that goes on for long; returns when its writer has begun.
+/// Starts a long-running playground and waits until its writer has started.
 fn running(lab: &Lab, tmp: &str) -> Child {
     let mut command = lab.command(1, &["playground", "--script", "wait 600"]);
     command.env("TMPDIR", tmp).stdin(Stdio::null()).stdout(Stdio::piped());
-    let mut playground = command.spawn().expect("it runs");
+    let mut playground = command.spawn().expect("the playground starts");
     let mut said = BufReader::new(playground.stdout.take().expect("a pipe")).lines();
     let begun = said.find(|line| line.as_ref().is_ok_and(|line| line.contains("writer started")));
-    assert!(begun.is_some(), "the writer begins");
-    // Nobody reads any more: that must not keep it from ending its nodes.
+    assert!(begun.is_some(), "the writer must start");
+    // The output pipe closes here. That must not prevent the playground from stopping its nodes.
     playground
 }
 
@@ -106,35 +107,39 @@ fn send(playground: &Child, signal: Signal) {
 }
 
 #[test]
-fn a_signal_ends_the_nodes_and_removes_the_directory() {
+fn signal_stops_the_nodes_and_removes_the_directory() {
     let lab = Lab::loopback();
     for signal in [Signal::INT, Signal::TERM, Signal::HUP] {
         let tmp = scratch(&lab);
         let mut playground = running(&lab, &tmp);
         assert_eq!(processes(&tmp).len(), 3);
         send(&playground, signal);
-        assert_eq!(playground.wait().expect("it ends").code(), Some(130), "{signal:?}");
+        assert_eq!(
+            playground.wait().expect("the playground exits").code(),
+            Some(130),
+            "{signal:?}"
+        );
         assert!(is_empty(&tmp), "{signal:?}");
         assert_eq!(processes(&tmp), Vec::<String>::new(), "{signal:?}");
     }
 }
 
 #[test]
-fn the_nodes_end_with_a_playground_that_is_killed() {
+fn nodes_exit_when_the_playground_is_killed() {
     let lab = Lab::loopback();
     let tmp = scratch(&lab);
     let mut playground = running(&lab, &tmp);
     assert_eq!(processes(&tmp).len(), 3);
     send(&playground, Signal::KILL);
-    playground.wait().expect("it ends");
-    eventually("the nodes have ended", LONG, || {
+    playground.wait().expect("the playground exits");
+    eventually("the nodes have exited", LONG, || {
         let left = processes(&tmp);
         if left.is_empty() { Ok(()) } else { Err(left.join("\n")) }
     });
 }
 
 #[test]
-fn a_person_kills_and_restarts_nodes_on_the_screen() {
+fn interactive_keys_kill_and_restart_nodes() {
     let lab = Lab::loopback();
     let tmp = scratch(&lab);
     let mut command = lab.command(1, &["playground"]);
@@ -145,7 +150,7 @@ fn a_person_kills_and_restarts_nodes_on_the_screen() {
     screen.send("2k");
     screen.until_screen("n2 was killed");
     screen.send("k");
-    screen.until_screen("n2 does not run");
+    screen.until_screen("n2 is not running");
     screen.send("s");
     screen.until_screen("n2 was restarted");
     screen.until_screen("n2    running");
@@ -159,7 +164,7 @@ fn a_person_kills_and_restarts_nodes_on_the_screen() {
 }
 
 #[test]
-fn a_directory_that_is_given_stays_and_one_that_is_not_empty_is_refused() {
+fn explicit_directory_is_kept_and_must_be_empty() {
     let lab = Lab::loopback();
     let dir = lab.path("kept").display().to_string();
     let args = ["playground", "--nodes", "1", "--dir", &dir, "--script", "wait 0.5"];
@@ -172,9 +177,11 @@ fn a_directory_that_is_given_stays_and_one_that_is_not_empty_is_refused() {
 }
 
 #[test]
-fn a_script_that_cannot_be_followed_starts_nothing() {
+fn invalid_script_starts_nothing() {
     let lab = Lab::loopback();
-    for (script, named) in [("dance 1", "'dance 1'"), ("kill 4", "node 4"), ("", "nothing in it")] {
+    for (script, named) in
+        [("dance 1", "'dance 1'"), ("kill 4", "node 4"), ("", "the script is empty")]
+    {
         let (code, said) = lab.run(1, &["playground", "--script", script]);
         assert_eq!(code, 2, "{said}");
         assert!(said.contains(named) && !said.contains("starting"), "{said}");

@@ -1,4 +1,4 @@
-//! `quorate proxy`: applications that know nothing of a cluster notice nothing of what happens to it.
+//! `quorate proxy`: clients without cluster support see no errors when nodes fail.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -17,12 +17,13 @@ use super::clients::{freeze, settled, token_of, with_user};
 use super::databases::{SETTLE, equal};
 use super::users::run;
 
-/// How many write at once.
+/// The number of concurrent writers.
 const WRITERS: usize = 8;
 
-/// The cluster as the proxy is told of it, beginning with these nodes.
+/// The value of `--to`, with `nodes` as seeds.
 fn to(nodes: &[Node], database: &str) -> String {
-    let known: Vec<String> = nodes.iter().map(|node| node.client().expect("it listens")).collect();
+    let known: Vec<String> =
+        nodes.iter().map(|node| node.client().expect("a client address")).collect();
     format!("quorate://{}{database}", known.join(","))
 }
 
@@ -30,7 +31,8 @@ fn bearer(token: &str) -> String {
     format!("Bearer {token}")
 }
 
-/// Kills, freezes and restarts one node at a time, for `PROXY_SECONDS` or 10, and each kind at least once.
+/// Kills, freezes and restarts one node at a time for `PROXY_SECONDS` (default 10), and until each
+/// kind of fault has occurred.
 fn disturb(lab: &Lab, nodes: &mut [Node]) {
     let given = std::env::var("PROXY_SECONDS").ok().and_then(|text| text.parse().ok());
     let (span, began) = (Duration::from_secs(given.unwrap_or(10)), Instant::now());
@@ -43,7 +45,7 @@ fn disturb(lab: &Lab, nodes: &mut [Node]) {
                 thread::sleep(Duration::from_millis(700));
                 nodes[at].start();
             }
-            // Shorter than what is waited for an answer, and longer.
+            // One freeze is shorter than the client's response timeout, the other longer.
             1 => freeze(&nodes[at], Duration::from_millis(600)),
             2 => {
                 assert_eq!(nodes[at].stop(), 0);
@@ -51,14 +53,15 @@ fn disturb(lab: &Lab, nodes: &mut [Node]) {
             }
             _ => freeze(&nodes[at], Duration::from_secs(4)),
         }
-        // One at a time: the next only when all are there again.
+        // Inject one fault at a time: wait for full recovery first.
         lab.one_cluster(&*nodes);
         settled(nodes);
         round += 1;
     }
 }
 
-/// Writes and reads by plain HTTP until it is over; the rows that were acknowledged, and the longest wait.
+/// Writes and reads back rows over plain HTTP until `over` is set. Returns the acknowledged ids and
+/// the longest latency.
 fn write(
     address: &str,
     token: &str,
@@ -83,14 +86,14 @@ fn write(
         let own = json!({ "sql": "SELECT count(*) FROM t WHERE writer = ?", "args": [writer] });
         let seen = send("/db/demo/query", own)?["results"][0]["rows"][0][0].as_u64();
         if seen != Some(acknowledged.len() as u64) {
-            return Err(format!("{} rows are written and {seen:?} seen", acknowledged.len()));
+            return Err(format!("wrote {} rows but read {seen:?}", acknowledged.len()));
         }
     }
     Ok((acknowledged, longest))
 }
 
 #[test]
-fn plain_http_sees_no_error_while_nodes_are_killed_frozen_and_restarted_and_each_write_is_once() {
+fn http_writes_apply_exactly_once_without_errors_during_faults() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let proxy = Proxy::start(&lab, "proxy", &["--to", &to(&nodes, "")]);
@@ -101,24 +104,24 @@ fn plain_http_sees_no_error_while_nodes_are_killed_frozen_and_restarted_and_each
             let (lab, proxy, token, over, all) = (&lab, &proxy, &token, &over, &all);
             scope.spawn(move || {
                 let written = lab.inside(1, || write(&proxy.address, token, writer, over));
-                all.lock().expect("nobody panics").push(written);
+                all.lock().expect("the lock is not poisoned").push(written);
             });
         }
         let _over = Over(&over);
         disturb(&lab, &mut nodes);
     });
-    let all = all.into_inner().expect("nobody panics");
+    let all = all.into_inner().expect("the lock is not poisoned");
     let errors: Vec<&String> = all.iter().filter_map(|written| written.as_ref().err()).collect();
     assert!(errors.is_empty(), "{errors:?}\n{}", proxy.log());
     let written: BTreeSet<i64> = all.iter().flatten().flat_map(|(ids, _)| ids.clone()).collect();
     let longest = all.iter().flatten().map(|(_, longest)| *longest).max().unwrap_or_default();
-    println!("plain HTTP: {} writes, 0 errors, the longest stall {longest:?}", written.len());
+    println!("plain HTTP: {} writes, 0 errors, longest stall {longest:?}", written.len());
     assert!(written.len() > 100, "{}", written.len());
     equal(&nodes, &written);
 }
 
 #[test]
-fn the_driver_of_javascript_sees_no_error_through_a_proxy_while_nodes_go_and_come() {
+fn javascript_driver_sees_no_errors_during_faults() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let proxy = Proxy::start(&lab, "proxy", &["--to", &to(&nodes, "")]);
@@ -130,14 +133,14 @@ fn the_driver_of_javascript_sees_no_error_through_a_proxy_while_nodes_go_and_com
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("node runs");
     disturb(&lab, &mut nodes);
     drop(driver.stdin.take());
-    let output = driver.wait_with_output().expect("it ends");
+    let output = driver.wait_with_output().expect("the driver exits");
     let said = String::from_utf8_lossy(&output.stdout);
     let said: Value = serde_json::from_str(&said).unwrap_or_else(|e| panic!("{e}: {said}"));
     assert_eq!(said["errors"], json!([]), "{}", proxy.log());
     let acknowledged = said["acknowledged"].as_array().into_iter().flatten();
     let written: BTreeSet<i64> = acknowledged.filter_map(Value::as_i64).collect();
     println!(
-        "@libsql/client: {} writes, 0 errors, the longest stall {} ms",
+        "@libsql/client: {} writes, 0 errors, longest stall {} ms",
         written.len(),
         said["longest_ms"]
     );
@@ -146,7 +149,7 @@ fn the_driver_of_javascript_sees_no_error_through_a_proxy_while_nodes_go_and_com
 }
 
 #[test]
-fn a_transaction_whose_owner_dies_is_lost_as_a_whole_and_a_commit_is_done_once() {
+fn owner_failure_aborts_a_transaction_and_commit_applies_at_most_once() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let proxy = Proxy::start(&lab, "proxy", &["--to", &to(&nodes, "")]);
@@ -156,7 +159,7 @@ fn a_transaction_whose_owner_dies_is_lost_as_a_whole_and_a_commit_is_done_once()
         let requests: Vec<Value> = statements.iter().map(execute).collect();
         let body = json!({ "baton": baton, "requests": requests }).to_string();
         let (code, said) =
-            proxy.send(&lab, "POST", "/db/demo/v3/pipeline", &shown, &body).expect("an answer");
+            proxy.send(&lab, "POST", "/db/demo/v3/pipeline", &shown, &body).expect("a response");
         assert_eq!(code, 200, "{said}");
         serde_json::from_str::<Value>(&said).expect("JSON")
     };
@@ -168,7 +171,7 @@ fn a_transaction_whose_owner_dies_is_lost_as_a_whole_and_a_commit_is_done_once()
     for id in [1_i64, 2] {
         let answer = ask(&Value::Null, &["BEGIN", &format!("INSERT INTO t VALUES ({id}, 0, 0)")]);
         assert_eq!(codes(&answer), ["ok", "ok"]);
-        // Of what is not committed nobody else sees anything.
+        // Other streams do not see uncommitted rows.
         let other = ask(&Value::Null, &[&format!("SELECT count(*) FROM t WHERE id = {id}")]);
         assert_eq!(other["results"][0]["response"]["result"]["rows"][0][0]["value"], "0");
         let owner = owner(&mut nodes);
@@ -180,7 +183,7 @@ fn a_transaction_whose_owner_dies_is_lost_as_a_whole_and_a_commit_is_done_once()
         assert_eq!(
             codes(&answer),
             ["ok", "ok"],
-            "another is begun at whoever owns it now: {answer}"
+            "a new transaction must start at the new owner: {answer}"
         );
         let answer = ask(&answer["baton"], &["COMMIT"]);
         assert_eq!(codes(&answer), ["ok"], "{answer}");
@@ -192,8 +195,8 @@ fn a_transaction_whose_owner_dies_is_lost_as_a_whole_and_a_commit_is_done_once()
         lab.one_cluster(&nodes);
         settled(&nodes);
     }
-    // The answer to a commit is lost: the owner does not answer in time, and did it or not. The client
-    // asks on until it knows, and tells one or the other.
+    // The owner does not respond to the commit in time. The proxy retries until it knows the
+    // outcome, and reports either success or a lost transaction.
     let insert = "INSERT INTO t VALUES (3, 0, 0)";
     let answer = ask(&Value::Null, &["BEGIN", insert]);
     assert_eq!(codes(&answer), ["ok", "ok"]);
@@ -209,39 +212,39 @@ fn a_transaction_whose_owner_dies_is_lost_as_a_whole_and_a_commit_is_done_once()
     equal(&nodes, &acknowledged);
 }
 
-/// Who owns the database.
+/// The node that owns the database.
 fn owner(nodes: &mut [Node]) -> &mut Node {
-    let name = eventually("somebody owns the database", SETTLE, || {
+    let name = eventually("the database has an owner", SETTLE, || {
         let (_, layout) = nodes[0].get("/layout").or_else(|_| nodes[1].get("/layout"))?;
         layout["shards"][0]["owner"].as_str().map(str::to_owned).ok_or(layout.to_string())
     });
-    nodes.iter_mut().find(|node| node.name == name).expect("one of them")
+    nodes.iter_mut().find(|node| node.name == name).expect("the owner is one of the nodes")
 }
 
-/// Runs a driver's script, which uses all that the driver can do, with a proxy in the place of nodes.
+/// Runs a driver's test script against two proxies instead of two nodes.
 fn drive(language: Language, name: &str, slash: &str) {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 3);
     let (program, script) = script(language, name);
     let proxies = ["one", "two"].map(|name| Proxy::start(&lab, name, &["--to", &to(&nodes, "")]));
     let urls = proxies.each_ref().map(|proxy| format!("http://{}/db/demo{slash}", proxy.address));
-    let args = [script.to_str().expect("a path of ours"), &urls[0], &urls[1], &token];
+    let args = [script.to_str().expect("a UTF-8 path"), &urls[0], &urls[1], &token];
     let (code, said) = lab.run_program(1, &program, &args);
     assert!(code == 0 && said.contains("all done"), "{name}: {code}\n{said}");
 }
 
 #[test]
-fn the_driver_of_javascript_works_unchanged_through_a_proxy() {
+fn javascript_driver_works_through_a_proxy() {
     drive(Language::JavaScript, "javascript.mjs", "/");
 }
 
 #[test]
-fn the_driver_of_python_that_speaks_version_1_works_unchanged_through_a_proxy() {
+fn python_hrana_v1_driver_works_through_a_proxy() {
     drive(Language::Python, "python1.py", "");
 }
 
 #[test]
-fn the_rust_driver_in_python_works_unchanged_through_a_proxy() {
+fn rust_based_python_driver_works_through_a_proxy() {
     drive(Language::Python, "python3.py", "");
 }
 
@@ -252,7 +255,7 @@ fn pipeline(sql: &str) -> String {
 }
 
 #[test]
-fn a_proxy_passes_each_token_on_and_the_cluster_judges_it() {
+fn proxy_forwards_each_token_for_the_cluster_to_authorize() {
     let lab = Lab::loopback();
     let (nodes, writer) = with_user(&lab, 2);
     let reader = token_of(&lab, &nodes[0], "eyes", "reader");
@@ -262,7 +265,7 @@ fn a_proxy_passes_each_token_on_and_the_cluster_judges_it() {
     let count = json!({ "sql": "SELECT count(*) FROM t" }).to_string();
     let (sql, drivers) = ("/db/demo/execute", "/db/demo/v2/pipeline");
     let send = |path: &str, shown: &str, body: &str| {
-        proxy.send(&lab, "POST", path, shown, body).expect("an answer")
+        proxy.send(&lab, "POST", path, shown, body).expect("a response")
     };
     for shown in ["", "Bearer wrong", "Basic YTpi", "Nonsense"] {
         for (path, body) in [(sql, &insert), (drivers, &pipeline("INSERT INTO t VALUES (1, 1, 1)"))]
@@ -272,7 +275,7 @@ fn a_proxy_passes_each_token_on_and_the_cluster_judges_it() {
             assert!(said.contains("token"), "{said}");
         }
     }
-    // Many in a row are answered by the proxy itself, and hinder nobody.
+    // The proxy rejects a repeated invalid token itself, without slowing down other clients.
     let began = Instant::now();
     for _ in 0..100 {
         assert_eq!(send(sql, "Bearer wrong", &insert).0, 401);
@@ -282,30 +285,33 @@ fn a_proxy_passes_each_token_on_and_the_cluster_judges_it() {
     let (code, said) = send("/db/demo/query", &eyes, &count);
     assert!(code == 200 && said.contains("[0]"), "{code} {said}");
     let (code, said) = send(sql, &eyes, &insert);
-    assert!(code == 403 && said.contains("role writer"), "{code} {said}");
+    assert!(code == 403 && said.contains("writer role"), "{code} {said}");
     let (code, said) = send(drivers, &eyes, &pipeline("INSERT INTO t VALUES (1, 1, 1)"));
     assert!(code == 200 && said.contains("SQLITE_AUTH"), "{code} {said}");
     let steps = ["BEGIN", "SELECT count(*) FROM t", "ROLLBACK"]
         .map(|sql| json!({ "type": "execute", "stmt": { "sql": sql } }));
     let begin = json!({ "requests": steps });
     let (code, said) = send(drivers, &eyes, &begin.to_string());
-    assert!(code == 200 && !said.contains("error"), "a reader's transaction reads: {said}");
+    assert!(
+        code == 200 && !said.contains("error"),
+        "a reader must be able to use a read transaction: {said}"
+    );
     assert_eq!(send(sql, &bearer(&writer), &insert).0, 200);
 
-    // The proxy's own token is for those who show none, and for no page in a browser.
+    // The proxy's own token applies only to requests without one, and never to browser requests.
     let lending = Proxy::start(&lab, "lending", &["--to", &url, "--token", &writer]);
     let (code, said) = lending.send(&lab, "POST", "/db/demo/query", "", &count).unwrap();
     assert!(code == 200 && said.contains("[1]"), "{code} {said}");
     let (code, said) =
         lending.send(&lab, "POST", "/db/demo/query", "Bearer wrong", &count).unwrap();
-    assert_eq!(code, 401, "a wrong token is not replaced by the proxy's: {said}");
+    assert_eq!(code, 401, "an invalid token must not fall back to the proxy's: {said}");
     let page = "/db/demo/query HTTP/1.1\r\norigin: http://elsewhere.example\r\nx-rest:";
     let (code, said) = lending.send(&lab, "POST", page, "", &count).unwrap();
     assert!(code == 401 && said.contains("browser"), "{code} {said}");
 }
 
 #[test]
-fn what_is_wrong_is_said_precisely_and_harms_nobody() {
+fn invalid_requests_get_precise_errors_and_the_proxy_keeps_serving() {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 2);
     let proxy = Proxy::start(&lab, "proxy", &["--to", &to(&nodes, "/demo")]);
@@ -316,9 +322,15 @@ fn what_is_wrong_is_said_precisely_and_harms_nobody() {
     let once = json!({ "sql": "SELECT 7", "once": { "session": "s", "sequence": 1 } }).to_string();
     for (method, path, body, code, part) in [
         ("POST", "/db/nosuch/query", ok.as_str(), 404, "nosuch"),
-        ("POST", "/db/nosuch/v2/pipeline", &pipeline("SELECT 7"), 404, "no database 'nosuch'"),
+        (
+            "POST",
+            "/db/nosuch/v2/pipeline",
+            &pipeline("SELECT 7"),
+            404,
+            "database 'nosuch' does not exist",
+        ),
         ("POST", "/db/demo/v3/pipeline", "{\"requests\": 7}", 400, "HRANA_PROTO_ERROR"),
-        ("POST", "/db/demo/v3/pipeline", "no JSON", 400, "cannot be read"),
+        ("POST", "/db/demo/v3/pipeline", "no JSON", 400, "malformed request"),
         ("POST", "/db/demo/query", "{\"sqll\": 1}", 422, "sqll"),
         ("POST", "/db/demo/query", &long_sql, 413, "longer than"),
         (
@@ -328,10 +340,10 @@ fn what_is_wrong_is_said_precisely_and_harms_nobody() {
             413,
             "longer than",
         ),
-        ("POST", "/db/demo/execute", &once, 400, "leave \\\"once\\\" out"),
+        ("POST", "/db/demo/execute", &once, 400, "\\\"once\\\" is not allowed on a proxy"),
         ("POST", "/db/demo/session", "{}", 404, "a proxy serves POST /db/NAME/query"),
         ("GET", "/status", "", 404, "a proxy serves POST /db/NAME/query"),
-        ("GET", "/db/demo/query", "", 405, "another method"),
+        ("GET", "/db/demo/query", "", 405, "method not allowed"),
         ("POST", "/db/demo/query?shard=usa", &ok, 404, "usa"),
         ("POST", "/db/demo/v2/pipeline", &pipeline("SELEC 7"), 200, "syntax error"),
         ("POST", "/v2/pipeline", &pipeline("SELECT 7"), 200, "\"7\""),
@@ -341,7 +353,7 @@ fn what_is_wrong_is_said_precisely_and_harms_nobody() {
         ("GET", "/layout", "", 200, "\"databases\":[\"demo\"]"),
         ("POST", "/db/demo/query", &ok, 200, "[7]"),
     ] {
-        let (is, said) = proxy.send(&lab, method, path, &shown, body).expect("an answer");
+        let (is, said) = proxy.send(&lab, method, path, &shown, body).expect("a response");
         let said: String = said.chars().take(400).collect();
         assert!(is == code && said.contains(part), "{method} {path}: {is} {said}");
     }
@@ -351,12 +363,12 @@ fn what_is_wrong_is_said_precisely_and_harms_nobody() {
 }
 
 #[test]
-fn whoever_listens_to_a_proxy_hears_of_every_change() {
+fn proxy_event_stream_reports_every_layout_change() {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 2);
     let proxy = Proxy::start(&lab, "proxy", &["--to", &to(&nodes, "")]);
     let mut listener = lab.inside(1, || TcpStream::connect(&proxy.address).expect("connected"));
-    listener.set_read_timeout(Some(SETTLE)).expect("a limit");
+    listener.set_read_timeout(Some(SETTLE)).expect("the timeout is set");
     let get =
         format!("GET /events HTTP/1.1\r\nhost: p\r\nauthorization: {}\r\n\r\n", bearer(&token));
     listener.write_all(get.as_bytes()).expect("sent");
@@ -364,7 +376,7 @@ fn whoever_listens_to_a_proxy_hears_of_every_change() {
     let mut heard = |part: &str| {
         let line = lines.by_ref().map(|line| line.expect("a line"));
         let found = line.take(1000).find(|line| line.starts_with("data: ") && line.contains(part));
-        assert!(found.is_some(), "nothing of {part} is heard");
+        assert!(found.is_some(), "no event contains {part}");
     };
     heard("\"databases\":[\"demo\"]");
     run(&lab, &nodes[1], &["db", "create", "second"]);
@@ -375,7 +387,7 @@ fn whoever_listens_to_a_proxy_hears_of_every_change() {
 }
 
 #[test]
-fn without_a_server_requests_wait_for_one_as_long_as_they_may_and_then_say_which_were_tried() {
+fn requests_wait_for_a_server_until_their_timeout_and_list_those_tried() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 2);
     let nowhere = Proxy::start(&lab, "nowhere", &["--to", "quorate://127.0.0.1:1,127.0.0.1:2"]);
@@ -388,10 +400,10 @@ fn without_a_server_requests_wait_for_one_as_long_as_they_may_and_then_say_which
     assert!(said.contains("nothing-done"), "{said}");
     assert!(took >= Duration::from_millis(700) && took < Duration::from_secs(8), "{took:?}");
     let (code, said) = nowhere.send(&lab, "GET", "/readyz", "", "").unwrap();
-    assert!(code == 503 && said.contains("no server is in reach"), "{code} {said}");
+    assert!(code == 503 && said.contains("no server is reachable"), "{code} {said}");
     assert_eq!(nowhere.send(&lab, "GET", "/healthz", "", "").unwrap().0, 200);
 
-    // A proxy may be there before its cluster is.
+    // A proxy can start before its cluster does.
     let url = to(&nodes, "");
     nodes.iter_mut().for_each(Node::kill);
     let proxy = Proxy::start(&lab, "early", &["--to", &url]);
@@ -402,15 +414,15 @@ fn without_a_server_requests_wait_for_one_as_long_as_they_may_and_then_say_which
         let asked = scope.spawn(|| proxy.send(&lab, "POST", "/db/demo/execute", &shown, &insert));
         thread::sleep(Duration::from_secs(2));
         nodes.iter_mut().for_each(Node::start);
-        asked.join().expect("it ends")
+        asked.join().expect("the request thread finishes")
     });
-    let (code, said) = answer.expect("an answer");
+    let (code, said) = answer.expect("a response");
     assert_eq!(code, 200, "{said}");
     equal(&nodes, &BTreeSet::from([5]));
 }
 
 #[test]
-fn a_proxy_that_is_asked_to_end_answers_what_is_under_way_first() {
+fn terminated_proxy_finishes_in_flight_requests() {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 2);
     let mut proxy = Proxy::start(&lab, "proxy", &["--to", &to(&nodes, "")]);
@@ -419,7 +431,7 @@ fn a_proxy_that_is_asked_to_end_answers_what_is_under_way_first() {
         json!({ "sql": "INSERT INTO t VALUES (9, 9, 9)", "timeout_ms": 30_000 }).to_string();
     assert_eq!(proxy.send(&lab, "GET", "/layout", &shown, "").unwrap().0, 200);
     nodes.iter().for_each(Node::freeze);
-    // An idle connection and a listener of events do not hold it up.
+    // An idle connection and an event listener must not delay the shutdown.
     let idle = lab.inside(1, || {
         let mut listener = TcpStream::connect(&proxy.address).expect("connected");
         let get = format!("GET /events HTTP/1.1\r\nhost: p\r\nauthorization: {shown}\r\n\r\n");
@@ -433,11 +445,11 @@ fn a_proxy_that_is_asked_to_end_answers_what_is_under_way_first() {
         thread::sleep(Duration::from_millis(500));
         let refused = proxy.send(&lab, "GET", "/healthz", "", "");
         nodes.iter().for_each(Node::thaw);
-        (asked.join().expect("it ends"), refused)
+        (asked.join().expect("the request thread finishes"), refused)
     });
-    let (code, said) = answer.expect("an answer");
+    let (code, said) = answer.expect("a response");
     assert_eq!(code, 200, "{said}");
-    assert!(refused.is_err(), "nobody new is served: {refused:?}");
+    assert!(refused.is_err(), "new connections must be refused: {refused:?}");
     assert_eq!(proxy.exit_code(), Some(0), "{}", proxy.log());
     drop(idle);
     equal(&nodes, &BTreeSet::from([9]));

@@ -1,4 +1,4 @@
-//! `/readyz` and `status` tell the truth while nodes fail and catch up.
+//! `/readyz` and `quorate status` while nodes fail and catch up.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Who does not belong to the cluster stays out, is told so, and disturbs nobody.
+//! Nodes that may not join are rejected with a reason and do not disrupt the cluster.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,8 @@ use quorate_tests::{Lab, Node, Server, View, eventually, hazelcast};
 const ENCRYPTION: &str = "<symmetric-encryption enabled=\"true\"><salt>s</salt>\
     <password>p</password><iteration-count>19</iteration-count></symmetric-encryption>";
 
-/// A file with a member list, so that a node of another group is dialled too.
+/// A configuration with a member list, so that nodes of different groups also try to connect to
+/// each other.
 fn listed(group: &str, password: &str, more: &str) -> String {
     let join = "<join><multicast enabled=\"false\"/><tcp-ip enabled=\"true\">\
                 <member>10.77.0.1-3</member></tcp-ip></join>";
@@ -19,15 +20,16 @@ fn listed(group: &str, password: &str, more: &str) -> String {
     )
 }
 
-/// What must not change while a stranger knocks.
+/// The cluster state that a rejected node must not affect.
 fn decided(view: &View) -> (&Option<String>, u64, &[Server]) {
     (&view.cluster, view.version, &view.servers)
 }
 
-/// Nothing changes while a stranger goes on knocking, nor does he move them to elect: they may on a machine that is held
-/// up, but not in each span of three seconds.
+/// Asserts that the cluster state stays unchanged and that the rejected node's retries cause no
+/// elections. A busy machine can cause an occasional election, so any three seconds without one
+/// suffice.
 fn undisturbed(nodes: &[Node], before: &View) {
-    eventually("nobody is elected for three seconds", Duration::from_secs(30), || {
+    eventually("no election occurs for three seconds", Duration::from_secs(30), || {
         let coordinator = nodes[0].view()?.coordinator;
         let begun = Instant::now();
         while begun.elapsed() < Duration::from_secs(3) {
@@ -44,7 +46,8 @@ fn undisturbed(nodes: &[Node], before: &View) {
     });
 }
 
-/// A stranger whose file is `theirs` knocks at a cluster of two whose file is `ours`.
+/// Starts a two-node cluster configured with `ours`, and a third node configured with `theirs`.
+/// Returns the rejection message in the third node's log.
 fn knocks(ours: &str, theirs: &str) -> String {
     let lab = Lab::wired(3);
     let (ours, theirs) = (lab.file("ours.xml", ours), lab.file("theirs.xml", theirs));
@@ -53,21 +56,21 @@ fn knocks(ours: &str, theirs: &str) -> String {
     let before = lab.one_cluster(&nodes);
     let mut stranger = lab.node(3).with(["--config", &theirs]);
     stranger.start();
-    lab.until(&stranger, "says that it is refused", |v| !v.refused.is_empty());
-    lab.until(&nodes[0], "says that it refused", |v| !v.refused.is_empty());
+    lab.until(&stranger, "reports that it was rejected", |v| !v.refused.is_empty());
+    lab.until(&nodes[0], "reports that it rejected a peer", |v| !v.refused.is_empty());
     undisturbed(&nodes, &before);
-    let still = stranger.view().expect("the stranger goes on");
-    assert!(!still.refused.is_empty(), "and goes on trying: {still:#?}");
+    let still = stranger.view().expect("the rejected node keeps running");
+    assert!(!still.refused.is_empty(), "the rejected node must keep retrying: {still:#?}");
     assert_ne!(still.cluster, before.cluster);
     let log = stranger.log();
-    let line = log.lines().find(|l| l.contains("differ")).expect("it says so in its log");
-    // The message without its time and the address of the peer.
-    let message = line.split("group, password").nth(1).expect("the message");
+    let line = log.lines().find(|l| l.contains("differ")).expect("the rejection is logged");
+    // Strip the timestamp and the peer address.
+    let message = line.split("group name, password").nth(1).expect("the message");
     message.split(" peer=").next().expect("a part").to_owned()
 }
 
 #[test]
-fn wrong_group_wrong_password_and_unequal_encryption_are_refused_alike() {
+fn wrong_group_password_or_encryption_give_the_same_rejection() {
     let ours = listed("red", "secret", "");
     let said = [
         knocks(&ours, &listed("blue", "secret", "")),
@@ -79,7 +82,7 @@ fn wrong_group_wrong_password_and_unequal_encryption_are_refused_alike() {
 }
 
 #[test]
-fn a_node_with_a_wrong_password_joins_once_it_has_the_right_one() {
+fn node_joins_after_its_password_is_corrected() {
     let lab = Lab::loopback();
     let right = lab.file("right.xml", &hazelcast("red", "secret", ""));
     let mut nodes: Vec<Node> = (1..=2).map(|n| lab.node(n).with(["--config", &right])).collect();
@@ -88,7 +91,7 @@ fn a_node_with_a_wrong_password_joins_once_it_has_the_right_one() {
     let wrong = lab.file("wrong.txt", "guess\n");
     let mut third = lab.node(3).with(["--config", &right]);
     third.start_with(&["--password-file", &wrong]);
-    lab.until(&third, "says that it is refused", |v| !v.refused.is_empty());
+    lab.until(&third, "reports that it was rejected", |v| !v.refused.is_empty());
     third.kill();
     third.start();
     nodes.push(third);
@@ -96,16 +99,16 @@ fn a_node_with_a_wrong_password_joins_once_it_has_the_right_one() {
 }
 
 #[test]
-fn a_duplicate_name_is_refused_before_anything_changes() {
+fn duplicate_name_is_rejected_without_changing_the_cluster() {
     let lab = Lab::wired(3);
     let mut nodes = lab.nodes(2);
     nodes.iter_mut().for_each(Node::start);
     let before = lab.one_cluster(&nodes);
-    // The name n2 again, with a directory of its own, on the third host.
+    // A second node called n2, with its own directory, on the third host.
     let mut double = lab.node(3);
     double.name = "n2".to_owned();
     double.start();
-    let view = lab.until(&double, "is told why", |v| v.join_refused.is_some());
+    let view = lab.until(&double, "reports why it cannot join", |v| v.join_refused.is_some());
     let reason = view.join_refused.expect("a reason");
     let holder = &before.server("n2").expect("n2").address;
     assert!(
@@ -119,7 +122,7 @@ fn a_duplicate_name_is_refused_before_anything_changes() {
 }
 
 #[test]
-fn garbage_on_every_port_disturbs_nobody() {
+fn garbage_traffic_does_not_disrupt_the_cluster() {
     let lab = Lab::wired(2);
     let mut nodes = lab.nodes(2);
     nodes.iter_mut().for_each(Node::start);

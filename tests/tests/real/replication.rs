@@ -17,7 +17,7 @@ fn expect_everywhere(nodes: &[Node], query: &str, row: &Value) {
             [found] if found == row => Ok(()),
             other => Err(format!("{}: {other:?}", node.name)),
         });
-        assert!(!node.log().contains("do not fit"), "{}", node.log());
+        assert!(!node.log().contains("conflict with this copy"), "{}", node.log());
     }
 }
 

@@ -1,5 +1,5 @@
-//! Restores on real processes: a file becomes the content of all copies, entries go on counting, and a
-//! server that is killed on the way comes to hold the same.
+//! Backup and restore: a restored file replaces the content of every copy, LSNs keep increasing,
+//! and a server that is killed during a restore converges.
 
 use std::time::Duration;
 
@@ -28,9 +28,10 @@ fn fill(node: &Node, rows: u32) {
     run(node, &sql);
 }
 
-/// How many rows each copy holds, and that all are the same at one entry, which is told.
+/// Waits until every copy has `rows` rows and `quorate verify` finds them equal. Returns the
+/// verified LSN.
 fn equal(lab: &Lab, nodes: &[Node], rows: u64) -> u64 {
-    eventually("all copies hold it and are the same", SETTLE, || {
+    eventually("all copies are equal and have the expected rows", SETTLE, || {
         for node in nodes {
             let sql = "SELECT count(*) FROM big";
             let (code, body) = post(node, "/db/demo/query", &json!({ "sql": sql }))?;
@@ -56,7 +57,7 @@ fn backups(node: &Node) -> usize {
 }
 
 #[test]
-fn a_backup_holds_all_that_was_acknowledged_before_through_whatever_node() {
+fn backup_from_any_node_contains_all_acknowledged_writes() {
     let lab = Lab::loopback();
     let nodes = with_rows(&lab);
     for round in 0..6_u32 {
@@ -66,14 +67,14 @@ fn a_backup_holds_all_that_was_acknowledged_before_through_whatever_node() {
         let name = file.display().to_string();
         let (code, said) = lab.run(1, &["backup", "demo", &name, "--data", &data(at(round + 1))]);
         assert_eq!(code, 0, "{said}");
-        let kept = rusqlite::Connection::open(&file).expect("it can be opened");
+        let kept = rusqlite::Connection::open(&file).expect("the backup opens");
         let count = kept.query_row("SELECT count(*) FROM big", [], |row| row.get::<_, u32>(0));
         assert_eq!(count, Ok(3000 * (round + 2)), "round {round}: {said}");
     }
 }
 
 #[test]
-fn a_backup_is_restored_on_all_servers_even_if_one_is_killed_on_the_way() {
+fn restore_reaches_all_servers_even_if_one_is_killed() {
     let lab = Lab::loopback();
     let mut nodes = with_rows(&lab);
     let file = lab.path("demo.sqlite").display().to_string();
@@ -82,20 +83,20 @@ fn a_backup_is_restored_on_all_servers_even_if_one_is_killed_on_the_way() {
     run(&nodes[0], "DELETE FROM big WHERE id > 10");
     fill(&nodes[1], 500);
     let before = equal(&lab, &nodes, 510);
-    // Without a terminal nobody can be asked.
+    // Without a terminal there is no confirmation prompt, so `--yes` is required.
     let args = ["restore", "demo", &file, "--data", &data(&nodes[1])];
     let (code, said) = lab.run(1, &args);
     assert!(code == 2 && said.contains("--yes"), "{code} {said}");
-    assert_eq!(equal(&lab, &nodes, 510), before, "nothing was put into the log");
+    assert_eq!(equal(&lab, &nodes, 510), before, "nothing may be appended to the log");
     let (code, said) = lab.run(1, &[&args[..], &["--yes"]].concat());
     assert!(code == 0 && said.contains("as of entry"), "{code} {said}");
     let after = equal(&lab, &nodes, 3000);
     assert!(after > before, "{after} {before}");
-    eventually("the old content is put away everywhere", Duration::from_secs(10), || {
+    eventually("every node has archived its old copy", Duration::from_secs(10), || {
         let kept: Vec<usize> = nodes.iter().map(backups).collect();
         if kept == [1, 1, 1] { Ok(()) } else { Err(format!("{kept:?}")) }
     });
-    // Each server in turn is killed while a restore is under way.
+    // Kill each server in turn during a restore.
     for victim in 0..3_usize {
         run(&nodes[0], "DELETE FROM big WHERE id > 20");
         let asked = (victim + 1) % 3;
@@ -107,13 +108,13 @@ fn a_backup_is_restored_on_all_servers_even_if_one_is_killed_on_the_way() {
             let restoring = scope.spawn(move || lab.run(1, &args));
             std::thread::sleep(wait);
             nodes[victim].kill();
-            restoring.join().expect("it ends")
+            restoring.join().expect("the restore thread finishes")
         });
         nodes[victim].start();
-        // Refused or unknown: then it is done again, and the outcome is the same.
+        // If the restore was rejected or its outcome is unknown, repeating it is safe.
         if code != 0 {
             assert!([1, 4, 5].contains(&code), "{code} {said}");
-            eventually("it is restored", SETTLE, || {
+            eventually("the restore succeeds", SETTLE, || {
                 let args = ["restore", "demo", &file, "--yes", "--data", &of];
                 let (code, said) = lab.run(1, &args);
                 if code == 0 { Ok(()) } else { Err(format!("{code} {said}")) }
@@ -126,7 +127,7 @@ fn a_backup_is_restored_on_all_servers_even_if_one_is_killed_on_the_way() {
 }
 
 #[test]
-fn an_ordinary_database_is_restored_over_http_and_a_bad_file_changes_nothing() {
+fn invalid_restore_requests_change_nothing() {
     let lab = Lab::loopback();
     let nodes = with_rows(&lab);
     let of = data(&nodes[2]);
@@ -138,22 +139,24 @@ fn an_ordinary_database_is_restored_over_http_and_a_bad_file_changes_nothing() {
     assert!(code == 1 && said.contains("nothing was changed"), "{code} {said}");
     let text = lab.file("text.sqlite", "this is no database");
     let (code, said) = lab.run(1, &["restore", "demo", &text, "--yes", "--data", &of]);
-    assert!(code == 2 && said.contains("no SQLite database"), "{code} {said}");
+    assert!(code == 2 && said.contains("not a SQLite database"), "{code} {said}");
     let nowhere = ["restore", "demo/no", &bad, "--yes", "--data", &of];
     let (code, said) = lab.run(1, &nowhere);
     assert!(code == 1 && said.contains("no shard 'no'"), "{code} {said}");
-    // Without the token, or with a body that is cut off, nothing is taken.
+    // A request without a token is rejected.
     let refused = nodes[2].exchange(
         b"POST /db/demo/restore HTTP/1.1\r\nhost: x\r\ncontent-length: 3\r\nconnection: close\r\n\r\nabc",
         Duration::from_secs(5),
     );
     assert!(refused.as_ref().is_ok_and(|said| said.starts_with("HTTP/1.1 401")), "{refused:?}");
-    assert_eq!(equal(&lab, &nodes, 3000), before, "nothing was put into the log");
+    assert_eq!(equal(&lab, &nodes, 3000), before, "nothing may be appended to the log");
     for node in &nodes {
         assert_eq!(backups(node), 0);
-        for shard in std::fs::read_dir(node.data.join("shards")).expect("it has shards") {
+        for shard in
+            std::fs::read_dir(node.data.join("shards")).expect("the shards directory exists")
+        {
             let held = std::fs::read_dir(shard.expect("listed").path()).expect("a directory");
-            assert_eq!(held.count(), 1, "nothing is left of what was refused");
+            assert_eq!(held.count(), 1, "a rejected restore must leave no files");
         }
     }
 }

@@ -1,5 +1,4 @@
-//! What users of the like of this have lived through, by name: servers that are down, stopped, frozen
-//! and cut off while there is work.
+//! Failure scenarios known from comparable databases: servers crash, stop or freeze under load.
 
 use std::collections::BTreeSet;
 use std::io::{BufReader, Write as _};
@@ -16,7 +15,7 @@ use super::databases::{
 };
 use super::shell::answered;
 
-/// Writes a row through `node`: the code and the answer.
+/// Inserts a row through `node`. Returns the status code and the response body.
 fn insert(node: &Node, id: i64) -> Result<(u16, Value), String> {
     post(
         node,
@@ -25,7 +24,7 @@ fn insert(node: &Node, id: i64) -> Result<(u16, Value), String> {
     )
 }
 
-/// Rows that must be acknowledged.
+/// Inserts rows and asserts that each is acknowledged.
 fn fill(node: &Node, numbers: std::ops::Range<i64>) {
     for id in numbers {
         let answer = insert(node, id);
@@ -44,40 +43,41 @@ fn command(lab: &Lab, node: &Node, args: &[&str]) -> (i32, String) {
     lab.run(1, &[args, &["--data", &data(node)]].concat())
 }
 
-/// What a node holds once that is all that was acknowledged: a local read may be a moment behind.
+/// Waits until `node` has every acknowledged row, because a local read may lag. Returns all of its
+/// ids.
 fn none_lost(node: &Node, acknowledged: &BTreeSet<i64>) -> BTreeSet<i64> {
     eventually("no acknowledged write is lost", SETTLE, || {
         let held = ids(node)?;
         let lost: Vec<_> = acknowledged.difference(&held).take(5).collect();
-        if lost.is_empty() { Ok(held) } else { Err(format!("{lost:?} are not there")) }
+        if lost.is_empty() { Ok(held) } else { Err(format!("missing {lost:?}")) }
     })
 }
 
 #[test]
-fn quorum_3_refuses_while_one_is_down() {
+fn write_quorum_3_rejects_writes_while_one_node_is_down() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     configure(&lab, &nodes[0], r#"{ "writeQuorum": 3 }"#);
     fill(&nodes[0], 0..5);
     nodes[2].kill();
-    let said = eventually("it is refused", SETTLE, || match insert(&nodes[0], 100)? {
+    let said = eventually("the write is rejected", SETTLE, || match insert(&nodes[0], 100)? {
         (503, said) if said["kind"] == "no-quorum" => Ok(said),
-        // On its way to a server that was just killed.
+        // The write was forwarded to the server that was just killed.
         (503 | 504, said) => Err(said.to_string()),
-        (200, _) => panic!("two of three are not three"),
+        (200, _) => panic!("a write was acknowledged by two of three required copies"),
         other => panic!("{other:?}"),
     });
     assert!(said["error"].as_str().is_some_and(|error| error.contains("n3")), "{said}");
     let (code, said) = sql(&lab, &nodes[1], "demo", "INSERT INTO t VALUES (101, 0, 0)");
     assert!(code == 4 && said.contains("n3"), "{code} {said}");
     nodes[2].start();
-    eventually("it writes again", SETTLE, || match insert(&nodes[1], 5)? {
+    eventually("writes succeed again", SETTLE, || match insert(&nodes[1], 5)? {
         (200, _) => Ok(()),
         (400, said) if is_there(&said) => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    // Acknowledged through another node: a local read here may be a moment behind.
-    let held = eventually("all of it is here", SETTLE, || {
+    // The last row was acknowledged by another node, so a local read here may lag.
+    let held = eventually("n1 has all rows", SETTLE, || {
         let held = ids(&nodes[0])?;
         if held.is_superset(&(0..6).collect()) { Ok(held) } else { Err(format!("{held:?}")) }
     });
@@ -86,51 +86,61 @@ fn quorum_3_refuses_while_one_is_down() {
 }
 
 #[test]
-fn what_is_done_on_too_few_copies_is_told_as_done_to_scripts_too() {
+fn commit_below_write_quorum_exits_with_code_5() {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 3);
     configure(&lab, &nodes[0], r#"{ "writeQuorum": "all" }"#);
     let mut id = 0;
-    let said = eventually("both write before the follower is missed", 4 * SETTLE, || {
-        settled(&nodes);
-        id += 2;
-        let (_, view) = nodes[0].get("/db/demo")?;
-        let owns = |node: &&Node| view["shards"]["main"]["owner"] == node.name.as_str();
-        let owner = nodes.iter().find(owns).ok_or("nobody owns it")?;
-        let follower = nodes.iter().find(|node| !owns(node)).ok_or("nobody follows")?;
-        let url = url([owner], &format!("token={token}"));
-        let mut shell = lab.command(1, &["shell", "--url", &url, "--mode", "csv"]);
-        shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut shell = shell.spawn().expect("it runs");
-        let mut input = shell.stdin.take().expect("a pipe");
-        let mut output = BufReader::new(shell.stdout.take().expect("a pipe"));
-        // With its first write a client opens its session, which is a write by itself.
-        writeln!(input, "INSERT INTO t VALUES (-{id}, 0, 0);").expect("it reads");
-        answered((&mut input, &mut output), "SELECT 7 AS a;", |line| line.trim() == "7");
-        follower.freeze();
-        writeln!(input, "INSERT INTO t VALUES ({id}, 0, 0);").expect("it reads");
-        drop(input);
-        let insert = format!("INSERT INTO t VALUES ({}, 0, 0)", id + 1);
-        let (code, said) = sql(&lab, owner, "demo", &insert);
-        let ended = shell.wait_with_output().expect("it ends");
-        follower.thaw();
-        let errors = String::from_utf8_lossy(&ended.stderr).into_owned();
-        let both = [(Some(code), said), (ended.status.code(), errors)];
-        // Whoever comes late is told that there is no quorum, and nothing is done.
-        if both.iter().any(|(code, _)| *code == Some(4)) {
-            Err(format!("{both:?}"))
-        } else {
-            Ok(both)
-        }
-    });
-    // `quorate sql … || quorate sql …` is not to do it twice unasked.
+    let said = eventually(
+        "both writes start before the follower's failure is detected",
+        4 * SETTLE,
+        || {
+            settled(&nodes);
+            id += 2;
+            let (_, view) = nodes[0].get("/db/demo")?;
+            let owns = |node: &&Node| view["shards"]["main"]["owner"] == node.name.as_str();
+            let owner = nodes.iter().find(owns).ok_or("no owner")?;
+            let follower = nodes.iter().find(|node| !owns(node)).ok_or("no follower")?;
+            let url = url([owner], &format!("token={token}"));
+            let mut shell = lab.command(1, &["shell", "--url", &url, "--mode", "csv"]);
+            shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+            let mut shell = shell.spawn().expect("the shell starts");
+            let mut input = shell.stdin.take().expect("a pipe");
+            let mut output = BufReader::new(shell.stdout.take().expect("a pipe"));
+            // The first write opens the client's session, which is itself a write. Do that before the
+            // fault.
+            writeln!(input, "INSERT INTO t VALUES (-{id}, 0, 0);")
+                .expect("the shell reads its input");
+            answered((&mut input, &mut output), "SELECT 7 AS a;", |line| line.trim() == "7");
+            follower.freeze();
+            writeln!(input, "INSERT INTO t VALUES ({id}, 0, 0);")
+                .expect("the shell reads its input");
+            drop(input);
+            let insert = format!("INSERT INTO t VALUES ({}, 0, 0)", id + 1);
+            let (code, said) = sql(&lab, owner, "demo", &insert);
+            let ended = shell.wait_with_output().expect("the shell exits");
+            follower.thaw();
+            let errors = String::from_utf8_lossy(&ended.stderr).into_owned();
+            let both = [(Some(code), said), (ended.status.code(), errors)];
+            // A write that starts after the failure is detected is rejected (no quorum), so try again.
+            if both.iter().any(|(code, _)| *code == Some(4)) {
+                Err(format!("{both:?}"))
+            } else {
+                Ok(both)
+            }
+        },
+    );
+    // Exit code 5 tells a script that a blind retry could apply the write twice.
     assert!(said.iter().all(|(code, _)| *code == Some(5)), "{said:?}");
-    assert!(said[0].1.contains("It is done") && said[1].1.contains("line 3: "), "{said:?}");
+    assert!(
+        said[0].1.contains("The write was applied") && said[1].1.contains("line 3: "),
+        "{said:?}"
+    );
     none_lost(&nodes[0], &[id, id + 1].into());
 }
 
 #[test]
-fn a_node_down_during_writes_rejoins_by_delta_at_quorum_2_and_1() {
+fn node_rejoins_by_delta_sync_at_write_quorums_2_and_1() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     let mut next = 0;
@@ -138,54 +148,56 @@ fn a_node_down_during_writes_rejoins_by_delta_at_quorum_2_and_1() {
         configure(&lab, &nodes[0], &format!(r#"{{ "writeQuorum": {quorum} }}"#));
         fill(&nodes[0], next..next + 20);
         nodes[2].kill();
-        eventually("the others write", SETTLE, || match insert(&nodes[0], next + 20)? {
-            (200, _) => Ok(()),
-            (400, said) if is_there(&said) => Ok(()),
-            other => Err(format!("{other:?}")),
+        eventually("the remaining nodes accept writes", SETTLE, || {
+            match insert(&nodes[0], next + 20)? {
+                (200, _) => Ok(()),
+                (400, said) if is_there(&said) => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
         });
         fill(&nodes[0], next + 21..next + 60);
         nodes[2].start();
         next += 60;
         equal(&nodes, &(0..next).collect());
     }
-    // What it missed came with the log: no copy was put aside for another one.
+    // The node caught up from the log, so no copy was archived.
     assert!(!nodes[2].data.join("backup/databases").exists());
     verified(&lab, &nodes[1], "demo");
 }
 
 #[test]
-fn a_replica_never_owns_and_decides_nothing_without_masters() {
+fn replica_never_becomes_owner_and_cannot_write_without_masters() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     let (code, said) = command(&lab, &nodes[0], &["server", "set-role", "n3", "replica"]);
     assert_eq!(code, 0, "{said}");
     let (code, said) = command(&lab, &nodes[0], &["server", "set-owner", "demo", "n3"]);
     assert!(code == 1 && said.contains("it is a replica"), "{code} {said}");
-    // Asked at the replica, the owner does it.
-    eventually("it is passed on", SETTLE, || match insert(&nodes[2], 1)? {
+    // The replica forwards writes to the owner.
+    eventually("the write is forwarded", SETTLE, || match insert(&nodes[2], 1)? {
         (200, _) => Ok(()),
         (400, said) if is_there(&said) => Ok(()),
         other => Err(format!("{other:?}")),
     });
     equal(&nodes, &[1].into());
-    eventually("another owns it", SETTLE, || {
+    eventually("a master is the owner", SETTLE, || {
         let (_, view) = nodes[2].get("/db/demo")?;
         let owner = view["shards"]["main"]["owner"].as_str().unwrap_or_default().to_owned();
         if ["n1", "n2"].contains(&owner.as_str()) { Ok(()) } else { Err(view.to_string()) }
     });
     nodes[0].kill();
     nodes[1].kill();
-    let said = eventually("it refuses", SETTLE, || match insert(&nodes[2], 2)? {
+    let said = eventually("the write is rejected", SETTLE, || match insert(&nodes[2], 2)? {
         (503, said) if said["kind"] == "no-quorum" => Ok(said),
         (503 | 504, said) => Err(said.to_string()),
         other => panic!("{other:?}"),
     });
     let error = said["error"].as_str().unwrap_or_default();
     assert!(error.contains("n1") && error.contains("n2") && !error.contains("n3"), "{said}");
-    assert_eq!(ids(&nodes[2]), Ok([1].into()), "it still reads");
+    assert_eq!(ids(&nodes[2]), Ok([1].into()), "reads must still work");
     nodes[0].start();
     nodes[1].start();
-    eventually("the masters write", SETTLE, || match insert(&nodes[2], 3)? {
+    eventually("writes succeed again", SETTLE, || match insert(&nodes[2], 3)? {
         (200, _) => Ok(()),
         (400, said) if is_there(&said) => Ok(()),
         other => Err(format!("{other:?}")),
@@ -194,18 +206,18 @@ fn a_replica_never_owns_and_decides_nothing_without_masters() {
 }
 
 #[test]
-fn stopped_one_by_one_and_restarted_in_reverse_order_all_counts_are_equal() {
+fn staged_shutdown_and_restart_leave_all_copies_equal() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     fill(&nodes[0], 0..10);
-    // Stop and restart by command, with work going on.
+    // Stop and restart one node, with writes in between.
     let (code, said) = command(&lab, &nodes[1], &["stop"]);
     assert_eq!(code, 0, "{said}");
     assert_eq!(nodes[1].exit_code(), 0);
     fill(&nodes[0], 10..20);
     nodes[1].start();
     equal(&nodes, &(0..20).collect());
-    // All of them, staged; the last one has more than the first.
+    // Stop all nodes one by one, so that the last has more data than the first.
     let (code, said) = command(&lab, &nodes[2], &["stop"]);
     assert_eq!(code, 0, "{said}");
     nodes[2].exit_code();
@@ -219,7 +231,7 @@ fn stopped_one_by_one_and_restarted_in_reverse_order_all_counts_are_equal() {
         node.start();
     }
     equal(&nodes, &(0..30).collect());
-    eventually("it writes", SETTLE, || match insert(&nodes[2], 30)? {
+    eventually("writes succeed again", SETTLE, || match insert(&nodes[2], 30)? {
         (200, _) => Ok(()),
         (400, said) if is_there(&said) => Ok(()),
         other => Err(format!("{other:?}")),
@@ -229,7 +241,7 @@ fn stopped_one_by_one_and_restarted_in_reverse_order_all_counts_are_equal() {
 }
 
 #[test]
-fn a_database_dropped_and_recreated_while_one_is_down_has_nothing_of_the_old_one() {
+fn database_recreated_while_a_node_is_down_has_no_old_data() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     fill(&nodes[0], 0..10);
@@ -238,7 +250,7 @@ fn a_database_dropped_and_recreated_while_one_is_down_has_nothing_of_the_old_one
     let (code, said) = command(&lab, &nodes[0], &["db", "drop", "demo"]);
     assert_eq!(code, 0, "{said}");
     let (code, said) = sql(&lab, &nodes[1], "demo", "SELECT 1");
-    assert!(code == 1 && said.contains("there is no database"), "{code} {said}");
+    assert!(code == 1 && said.contains("does not exist"), "{code} {said}");
     let (code, said) = command(&lab, &nodes[1], &["db", "create", "demo"]);
     assert_eq!(code, 0, "{said}");
     let table = "CREATE TABLE t (id INTEGER PRIMARY KEY, writer INTEGER, number INTEGER)";
@@ -251,7 +263,7 @@ fn a_database_dropped_and_recreated_while_one_is_down_has_nothing_of_the_old_one
     let (code, said) = command(&lab, &nodes[2], &["db", "drop", "demo"]);
     assert_eq!(code, 0, "{said}");
     for node in &nodes {
-        eventually("it is gone", SETTLE, || match node.get("/db")? {
+        eventually("the database is dropped", SETTLE, || match node.get("/db")? {
             (200, list) if list == json!([]) => Ok(()),
             other => Err(format!("{other:?}")),
         });
@@ -259,7 +271,7 @@ fn a_database_dropped_and_recreated_while_one_is_down_has_nothing_of_the_old_one
 }
 
 #[test]
-fn a_delete_without_quorum_is_undone_then_succeeds() {
+fn delete_without_quorum_is_not_visible_and_succeeds_later() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     fill(&nodes[0], 0..10);
@@ -267,28 +279,36 @@ fn a_delete_without_quorum_is_undone_then_succeeds() {
     nodes[1].kill();
     nodes[2].kill();
     let body = json!({ "sql": "DELETE FROM t WHERE id < 5", "timeout_ms": 3000 });
-    eventually("it is refused", SETTLE, || match post(&nodes[0], "/db/demo/execute", &body)? {
-        (503, said) if said["kind"] == "no-quorum" => Ok(()),
-        // It may have run as the others were killed, and then what becomes of it is open.
-        (503 | 504, said) => Err(said.to_string()),
-        other => panic!("{other:?}"),
+    eventually("the delete is rejected", SETTLE, || {
+        match post(&nodes[0], "/db/demo/execute", &body)? {
+            (503, said) if said["kind"] == "no-quorum" => Ok(()),
+            // If the delete started before the failures were noticed, its outcome is unknown.
+            (503 | 504, said) => Err(said.to_string()),
+            other => panic!("{other:?}"),
+        }
     });
-    assert_eq!(ids(&nodes[0]).map(|ids| ids.len()), Ok(10), "nothing of it is seen");
+    assert_eq!(
+        ids(&nodes[0]).map(|ids| ids.len()),
+        Ok(10),
+        "the uncommitted delete must not be visible"
+    );
     let file = lab.path("demo.sqlite").display().to_string();
     let (code, said) = command(&lab, &nodes[0], &["backup", "demo", &file]);
     assert!(code == 0 && said.contains("may lack the newest writes"), "{code} {said}");
     nodes[1].start();
     nodes[2].start();
-    eventually("it succeeds", SETTLE, || match post(&nodes[0], "/db/demo/execute", &body)? {
-        (200, _) => Ok(()),
-        other => Err(format!("{other:?}")),
+    eventually("the delete succeeds", SETTLE, || {
+        match post(&nodes[0], "/db/demo/execute", &body)? {
+            (200, _) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     });
     equal(&nodes, &(5..10).collect());
     verified(&lab, &nodes[1], "demo");
 }
 
 #[test]
-fn a_crash_under_load_moves_clients_to_others_and_every_acknowledged_write_is_there_once() {
+fn crash_under_load_loses_no_acknowledged_write() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     let over = AtomicBool::new(false);
@@ -304,7 +324,7 @@ fn a_crash_under_load_moves_clients_to_others_and_every_acknowledged_write_is_th
                     let mut id = writer * 100_000;
                     while !over.load(Ordering::Relaxed) {
                         id += 1;
-                        // Another node each time: a client that has lost its own goes on so.
+                        // Alternate between the two surviving nodes.
                         match insert(&stay[usize::from(id % 2 == 0)], id) {
                             Ok((200, _)) => done.insert(id),
                             Ok((503, _)) => false,
@@ -334,12 +354,12 @@ fn a_crash_under_load_moves_clients_to_others_and_every_acknowledged_write_is_th
     let held = none_lost(&nodes[0], &acknowledged);
     assert!(held.difference(&acknowledged).all(|id| unknown.contains(id)));
     verified(&lab, &nodes[0], "demo");
-    let held = ids(&nodes[0]).expect("it answers");
+    let held = ids(&nodes[0]).expect("a response");
     equal(&nodes, &held);
 }
 
 #[test]
-fn a_query_survives_its_servers_shutdown() {
+fn queries_survive_a_graceful_shutdown_of_their_server() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     fill(&nodes[0], 0..50);
@@ -349,14 +369,18 @@ fn a_query_survives_its_servers_shutdown() {
     let over = AtomicBool::new(false);
     let answered = std::thread::scope(|scope| {
         let (over, lab, url) = (&over, &lab, &url);
-        // The one asks for little all the time, the other for something that takes a while.
+        // One client runs short queries in a loop, the other a single slow query.
         let quick = scope.spawn(move || {
             on(lab, async || {
                 let client = connect(url).await;
                 let mut answered = 0;
                 while !over.load(Ordering::Relaxed) {
                     let count = client.fetch_one::<(i64,)>("SELECT count(*) FROM t", ()).await;
-                    assert_eq!(count.expect("it is answered"), (50,), "whoever stops");
+                    assert_eq!(
+                        count.expect("the query succeeds"),
+                        (50,),
+                        "the result must not depend on the server"
+                    );
                     answered += 1;
                 }
                 answered
@@ -373,7 +397,7 @@ fn a_query_survives_its_servers_shutdown() {
         std::thread::sleep(Duration::from_millis(200));
         let (code, said) = lab.run(1, &["stop", "--data", &path]);
         assert_eq!(code, 0, "{said}");
-        assert_eq!(slow.join().expect("asked").expect("it is answered"), (3_000_000,));
+        assert_eq!(slow.join().expect("no panic").expect("the query succeeds"), (3_000_000,));
         std::thread::sleep(Duration::from_millis(300));
         drop(ended);
         quick.join().expect("the client")
@@ -385,9 +409,9 @@ fn a_query_survives_its_servers_shutdown() {
     equal(&nodes, &(0..60).collect());
 }
 
-/// Of a file of its own each copy would be fetched whole: that took OrientDB's users hours.
+/// In OrientDB, this scenario caused full syncs that took hours.
 #[test]
-fn a_schema_that_changes_while_a_node_is_down_costs_it_no_whole_copy() {
+fn schema_changes_while_a_node_is_down_need_no_full_sync() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     fill(&nodes[0], 0..20);
@@ -404,7 +428,7 @@ fn a_schema_that_changes_while_a_node_is_down_costs_it_no_whole_copy() {
     ] {
         eventually(change, SETTLE, || match sql(&lab, &nodes[0], "demo", change) {
             (0, _) => Ok(()),
-            // Its answer was lost with the one that is gone.
+            // An earlier attempt was applied, but its response was lost with the killed node.
             (_, said) if said.contains("duplicate column") || said.contains("already exists") => {
                 Ok(())
             }
@@ -417,11 +441,11 @@ fn a_schema_that_changes_while_a_node_is_down_costs_it_no_whole_copy() {
     verified(&lab, &nodes[2], "demo");
     let (code, said) = sql(&lab, &nodes[2], "demo", "SELECT count(*) || ' none' FROM v");
     assert!(code == 0 && said.contains("20 none"), "{code} {said}");
-    assert!(!nodes[2].data.join("backup/databases").exists(), "a copy was put aside for another");
+    assert!(!nodes[2].data.join("backup/databases").exists(), "a full sync replaced the copy");
 }
 
 #[test]
-fn a_node_that_makes_a_backup_serves_and_follows_meanwhile() {
+fn node_serves_and_replicates_during_a_backup() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 3);
     create_big_table(&nodes[0], 31);
@@ -432,7 +456,7 @@ fn a_node_that_makes_a_backup_serves_and_follows_meanwhile() {
         let writer = scope.spawn(move || {
             let mut id = 0;
             while !over.load(Ordering::Relaxed) {
-                // At the node itself.
+                // Write through the node that is making the backup.
                 assert_eq!(insert(&nodes[2], id).map(|answer| answer.0), Ok(200));
                 id += 1;
             }
@@ -447,10 +471,10 @@ fn a_node_that_makes_a_backup_serves_and_follows_meanwhile() {
         drop(ended);
         writer.join().expect("the writer")
     });
-    let copy = rusqlite::Connection::open(&file).expect("it is a database");
+    let copy = rusqlite::Connection::open(&file).expect("the backup opens");
     let check: String =
-        copy.query_row("PRAGMA integrity_check", [], |row| row.get(0)).expect("it is read");
-    // What was written by then, without a gap.
+        copy.query_row("PRAGMA integrity_check", [], |row| row.get(0)).expect("the check runs");
+    // The backup must contain a gap-free prefix of the writes.
     let [count, last]: [i64; 2] = copy
         .query_row("SELECT count(*), max(id) FROM t", [], |row| Ok([row.get(0)?, row.get(1)?]))
         .expect("rows");
@@ -463,7 +487,7 @@ fn a_node_that_makes_a_backup_serves_and_follows_meanwhile() {
 }
 
 #[test]
-fn a_server_is_removed_and_comes_back_and_one_shard_of_it_is_synchronized_by_hand() {
+fn removed_server_rejoins_and_one_shard_is_resynced_by_command() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     configure(&lab, &nodes[0], r#"{ "clusters": { "orders": { "servers": ["<NEW_NODE>"] } } }"#);
@@ -487,11 +511,11 @@ fn a_server_is_removed_and_comes_back_and_one_shard_of_it_is_synchronized_by_han
     let sync = ["sync", "demo", "--shard", "orders", "--full", "--force"];
     let (code, said) = command(&lab, &nodes[2], &sync);
     assert_eq!(code, 0, "{said}");
-    eventually("one of two shards is put away", SETTLE, || match put_away(&nodes[2]) {
+    eventually("the old copy is archived", SETTLE, || match put_away(&nodes[2]) {
         now if now == before + 1 => Ok(()),
-        now => Err(format!("{now} are, and {before} were")),
+        now => Err(format!("{now} archived, {before} before")),
     });
-    eventually("it has it all", SETTLE, || {
+    eventually("the shard has all rows", SETTLE, || {
         match sql(&lab, &nodes[2], "demo/orders", "SELECT 'rows ' || count(*) FROM o") {
             (0, said) if said.contains("rows 2") => Ok(()),
             (code, said) => Err(format!("{code} {said}")),
@@ -501,7 +525,7 @@ fn a_server_is_removed_and_comes_back_and_one_shard_of_it_is_synchronized_by_han
 }
 
 #[test]
-fn with_auto_remove_after_100_ms_a_dynamic_server_is_gone_then_back() {
+fn auto_removed_dynamic_server_can_rejoin() {
     let lab = Lab::loopback();
     let file = lab
         .file("auto.json", r#"{ "newNodeStrategy": "dynamic", "autoRemoveOfflineServers": 100 }"#);
@@ -516,9 +540,11 @@ fn with_auto_remove_after_100_ms_a_dynamic_server_is_gone_then_back() {
     fill(&nodes[0], 0..10);
     nodes[2].kill();
     lab.until(&nodes[0], "n3 is removed", |view| view.server("n3").is_none());
-    eventually("its copy is not listed", SETTLE, || match nodes[1].get("/db/demo")? {
-        (200, view) if view["shards"]["main"]["copies"].get("n3").is_none() => Ok(()),
-        other => Err(format!("{other:?}")),
+    eventually("the copy on n3 is no longer listed", SETTLE, || {
+        match nodes[1].get("/db/demo")? {
+            (200, view) if view["shards"]["main"]["copies"].get("n3").is_none() => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     });
     fill(&nodes[0], 10..20);
     nodes[2].start();
@@ -528,7 +554,7 @@ fn with_auto_remove_after_100_ms_a_dynamic_server_is_gone_then_back() {
 }
 
 #[test]
-fn a_frozen_node_catches_up() {
+fn frozen_node_catches_up() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 3);
     fill(&nodes[0], 0..10);
@@ -537,7 +563,7 @@ fn a_frozen_node_catches_up() {
     let mut next = 10_i64;
     let (mut acknowledged, mut open): (BTreeSet<i64>, BTreeSet<i64>) =
         ((0..10).collect(), BTreeSet::new());
-    // Past the time after which it counts as gone.
+    // Stay frozen for longer than the failure detector's timeout.
     while begin.elapsed() < Duration::from_secs(7) {
         match insert(&nodes[usize::from(next % 2 == 0)], next) {
             Ok((200, _)) => acknowledged.insert(next),
@@ -555,21 +581,21 @@ fn a_frozen_node_catches_up() {
 }
 
 #[test]
-fn a_token_shows_a_client_its_own_writes_on_any_node_and_a_read_quorum_asks_for_one() {
+fn consistency_token_gives_read_your_writes_and_read_quorum_is_enforced() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     let count = json!({ "sql": "SELECT count(*) FROM t" });
     for id in 0..40 {
         let body = json!({ "sql": "INSERT INTO t VALUES (?, 0, 0)", "args": [id] });
-        let (code, said) = post(&nodes[0], "/db/demo/execute", &body).expect("it answers");
+        let (code, said) = post(&nodes[0], "/db/demo/execute", &body).expect("a response");
         assert_eq!(code, 200, "{said}");
         let mut query = count.clone();
         query["token"] = said["token"].clone();
         let other = &nodes[usize::from(id % 2 == 0) + 1];
-        let (code, said) = post(other, "/db/demo/query", &query).expect("it answers");
+        let (code, said) = post(other, "/db/demo/query", &query).expect("a response");
         assert_eq!((code, &said["results"][0]["rows"]), (200, &json!([[id + 1]])), "{said}");
     }
-    let (_, said) = post(&nodes[0], "/db/demo/query", &count).expect("it answers");
+    let (_, said) = post(&nodes[0], "/db/demo/query", &count).expect("a response");
     let token = said["token"].as_str().expect("a token").to_owned();
     let query = ["sql", "demo", "SELECT count(*) FROM t", "--query", "--since", &token];
     let (code, said) = command(&lab, &nodes[1], &query);
@@ -581,20 +607,26 @@ fn a_token_shows_a_client_its_own_writes_on_any_node_and_a_read_quorum_asks_for_
     let (code, said) = command(&lab, &nodes[0], &query);
     assert!(code == 1 && said.contains("StaleToken"), "{code} {said}");
 
-    // More than one copy has to agree: alone, a node answers only what is asked of it alone.
+    // With a read quorum of 2, a lone node serves only reads with local consistency.
     configure(&lab, &nodes[0], r#"{ "readQuorum": 2 }"#);
     let select = json!({ "sql": "SELECT 1" });
-    let (code, said) = post(&nodes[0], "/db/demo/query", &select).expect("it answers");
+    let (code, said) = post(&nodes[0], "/db/demo/query", &select).expect("a response");
     assert_eq!(code, 200, "{said}");
     nodes[1].kill();
     nodes[2].kill();
     let begin = Instant::now();
-    eventually("it refuses", SETTLE, || match post(&nodes[0], "/db/demo/query", &select)? {
-        (503, said) if said["kind"] == "no-quorum" => Ok(()),
-        other => Err(format!("{other:?}")),
+    eventually("the read is rejected", SETTLE, || {
+        match post(&nodes[0], "/db/demo/query", &select)? {
+            (503, said) if said["kind"] == "no-quorum" => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     });
-    assert!(begin.elapsed() < Duration::from_secs(9), "{:?}, not at the deadline", begin.elapsed());
+    assert!(
+        begin.elapsed() < Duration::from_secs(9),
+        "the read must fail before its deadline, but took {:?}",
+        begin.elapsed()
+    );
     let local = json!({ "sql": "SELECT 1", "consistency": "local" });
-    let (code, said) = post(&nodes[0], "/db/demo/query", &local).expect("it answers");
+    let (code, said) = post(&nodes[0], "/db/demo/query", &local).expect("a response");
     assert_eq!(code, 200, "{said}");
 }

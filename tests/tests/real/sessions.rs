@@ -1,4 +1,4 @@
-//! Requests that are sent more than once and done once, over HTTP.
+//! Exactly-once sessions over HTTP: a request that is sent repeatedly is applied once.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::databases::{post, rows, with_database};
 const SETTLE: Duration = Duration::from_secs(30);
 
 fn open(node: &Node) -> String {
-    let (code, body) = post(node, "/db/demo/session", &json!({})).expect("an answer");
+    let (code, body) = post(node, "/db/demo/session", &json!({})).expect("a response");
     assert_eq!(code, 200, "{body}");
     body["session"].as_str().expect("a session").to_owned()
 }
@@ -23,11 +23,11 @@ fn add(session: &str, sequence: u64, writer: u64) -> Value {
     })
 }
 
-/// The request is sent to one node after the other until somebody answers that it is done.
+/// Sends the request to each node in turn until one reports success. Returns that response.
 fn until_done(nodes: &[Node], body: &Value) -> Value {
     let mut turn = nodes.iter().cycle();
     let mut answer = Value::Null;
-    eventually("it is done", SETTLE, || {
+    eventually("the request succeeds", SETTLE, || {
         let node = turn.next().expect("nodes");
         let (code, said) = post(node, "/db/demo/execute", body)?;
         answer = said;
@@ -37,14 +37,14 @@ fn until_done(nodes: &[Node], body: &Value) -> Value {
 }
 
 #[test]
-fn what_is_sent_again_to_any_server_is_done_once_though_owners_die() {
+fn retried_requests_apply_exactly_once_across_node_failures() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     let session = open(&nodes[1]);
     let mut answers = Vec::new();
     for sequence in 1..=6 {
         let body = add(&session, sequence, 7);
-        // Sent, and the answer thrown away, as if the connection had broken.
+        // Discard the response, as if the connection had failed.
         let _ = post(&nodes[usize::try_from(sequence % 3).unwrap()], "/db/demo/execute", &body);
         if sequence % 2 == 0 {
             let killed = usize::try_from(sequence / 2 - 1).unwrap();
@@ -68,20 +68,20 @@ fn what_is_sent_again_to_any_server_is_done_once_though_owners_die() {
         }
         Ok(())
     });
-    // The last may be asked for again, and is answered as it was.
+    // Repeating the last request returns its original result.
     let (last, body) = answers.last().expect("six");
     assert_eq!(until_done(&nodes, body)["lsn"], last["lsn"]);
 }
 
 #[test]
-fn a_session_that_is_wrong_is_refused_by_name_and_nothing_is_done() {
+fn invalid_session_requests_are_rejected_and_not_applied() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 1);
     let session = open(&nodes[0]);
-    let (cluster, _) = session.split_once('.').expect("its cluster");
+    let (cluster, _) = session.split_once('.').expect("the session starts with the cluster id");
     let with = |once: Value| json!({ "sql": "INSERT INTO t (writer) VALUES (1)", "once": once });
     let cases = [
-        (with(json!({ "session": "x", "sequence": 1 })), 400, "is no session"),
+        (with(json!({ "session": "x", "sequence": 1 })), 400, "invalid session"),
         (with(json!({ "session": session, "sequence": 0 })), 400, "must be above"),
         (
             with(json!({ "session": session, "sequence": 4, "acknowledged": 4 })),
@@ -92,26 +92,26 @@ fn a_session_that_is_wrong_is_refused_by_name_and_nothing_is_done() {
         (
             with(json!({ "session": format!("{cluster}.9999.1.1.0"), "sequence": 1 })),
             410,
-            "not known any more",
+            "session has expired or is unknown",
         ),
         (
             with(json!({ "session": format!("{session}9"), "sequence": 1 })),
             410,
-            "not known any more",
+            "session has expired or is unknown",
         ),
     ];
     for (body, expected, part) in cases {
-        let (code, said) = post(&nodes[0], "/db/demo/execute", &body).expect("an answer");
+        let (code, said) = post(&nodes[0], "/db/demo/execute", &body).expect("a response");
         let error = said["error"].as_str().unwrap_or_default();
         assert!(code == expected && error.contains(part), "{body}: {code} {said}");
     }
     let query = json!({ "sql": "SELECT 1", "once": { "session": session, "sequence": 1 } });
-    let (code, said) = post(&nodes[0], "/db/demo/query", &query).expect("an answer");
+    let (code, said) = post(&nodes[0], "/db/demo/query", &query).expect("a response");
     assert!(
         code == 400 && said["error"].as_str().is_some_and(|e| e.contains("/execute")),
         "{said}"
     );
-    let (code, said) = post(&nodes[0], "/db/none/session", &json!({})).expect("an answer");
+    let (code, said) = post(&nodes[0], "/db/none/session", &json!({})).expect("a response");
     assert!(code == 404, "{said}");
     assert_eq!(rows(&nodes[0], "SELECT count(*) FROM t"), Ok(vec![json!([0])]));
 }

@@ -1,4 +1,4 @@
-//! `quorate shell`: statements from a file, and as a person types them.
+//! `quorate shell`, with piped input and in a terminal.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
@@ -9,13 +9,13 @@ use quorate_tests::{Lab, Node, Pty};
 use super::clients::{url, with_user};
 use super::databases::{data, with_database};
 
-/// Runs a shell on this input: exit code, output, errors.
+/// Runs the shell on `input`. Returns the exit code, standard output and standard error.
 fn fed(lab: &Lab, args: &[&str], input: &str) -> (i32, String, String) {
     lab.run_with(1, &[&["shell"], args].concat(), &[], input)
 }
 
 #[test]
-fn a_file_is_run_statement_by_statement_up_to_the_first_error() {
+fn script_runs_statement_by_statement_until_the_first_error() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 2);
     let data = data(&nodes[0]);
@@ -28,7 +28,7 @@ fn a_file_is_run_statement_by_statement_up_to_the_first_error() {
     let (code, said, errors) = fed(&lab, &["demo", "--data", &data], script);
     assert_eq!((code, errors.as_str()), (0, ""), "{said}");
     assert!(said.contains("2 rows affected") && said.contains(" BOB"), "{said}");
-    assert!(!said.contains('>'), "no prompt: {said}");
+    assert!(!said.contains('>'), "piped input must not show a prompt: {said}");
 
     let script = "SELECT 1;\nINSERT INTO person (name) VALUES ('kept');\n\n-- and\nINSERT INTO person\n\
         (nome) VALUES ('x');\nDELETE FROM person;\n";
@@ -37,9 +37,9 @@ fn a_file_is_run_statement_by_statement_up_to_the_first_error() {
     assert!(errors.contains("line 5: ") && errors.contains("nome"), "{errors}");
     let count = "SELECT count(*) AS n FROM person;";
     let (_, said, _) = fed(&lab, &["--data", &data, "--mode", "csv"], count);
-    assert_eq!(said, "n\n4\n", "what stands before is done, what stands behind is not");
+    assert_eq!(said, "n\n4\n", "only the statements before the error may be applied");
 
-    // It looks like a read, and writes.
+    // A write that starts like a read.
     let (code, said, errors) = fed(
         &lab,
         &["--data", &data],
@@ -50,7 +50,7 @@ fn a_file_is_run_statement_by_statement_up_to_the_first_error() {
 }
 
 #[test]
-fn what_a_dump_means_for_one_connection_is_not_done_to_everybody() {
+fn per_connection_statements_of_a_dump_are_rejected() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 1);
     let data = data(&nodes[0]);
@@ -67,7 +67,7 @@ fn what_a_dump_means_for_one_connection_is_not_done_to_everybody() {
 }
 
 #[test]
-fn results_are_written_as_asked_and_commands_tell_of_the_cluster() {
+fn output_modes_and_dot_commands_work() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 2);
     let data = data(&nodes[0]);
@@ -88,11 +88,14 @@ fn results_are_written_as_asked_and_commands_tell_of_the_cluster() {
     assert!(lines.iter().any(|line| line.starts_with("n1 ") && line.ends_with("in use")), "{said}");
     let layout = ["demo/main X o", "demo/main o X"];
     assert!(lines.iter().any(|line| layout.contains(&line.as_str())), "{said}");
-    assert!(lines.iter().any(|line| line.starts_with("main n2 ONLINE ")), "the LSN: {said}");
+    assert!(
+        lines.iter().any(|line| line.starts_with("main n2 ONLINE ")),
+        "the LSN is missing: {said}"
+    );
 }
 
 #[test]
-fn what_is_wrong_is_named_with_what_to_do_and_with_an_exit_code() {
+fn errors_name_the_problem_and_set_the_exit_code() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 1);
     let data = data(&nodes[0]);
@@ -120,16 +123,19 @@ fn what_is_wrong_is_named_with_what_to_do_and_with_an_exit_code() {
     }
 }
 
-/// Types a line, and reads until one that answers it.
+/// Sends `line` to the shell and returns the first output line that satisfies `is`.
 pub(super) fn answered(
     (input, output): (&mut ChildStdin, &mut BufReader<ChildStdout>),
     line: &str,
     is: impl Fn(&str) -> bool,
 ) -> String {
-    writeln!(input, "{line}").expect("it reads");
+    writeln!(input, "{line}").expect("the shell reads its input");
     loop {
         let mut said = String::new();
-        assert!(output.read_line(&mut said).expect("it writes") > 0, "it has ended");
+        assert!(
+            output.read_line(&mut said).expect("the output is readable") > 0,
+            "the shell exited early"
+        );
         if is(&said) {
             return said;
         }
@@ -137,13 +143,13 @@ pub(super) fn answered(
 }
 
 #[test]
-fn a_shell_goes_on_with_another_node_and_says_so() {
+fn shell_fails_over_and_reports_it() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let url = url(&nodes, &format!("token={token}"));
     let mut command = lab.command(1, &["shell", "--url", &url, "--mode", "csv"]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut shell = command.spawn().expect("it runs");
+    let mut shell = command.spawn().expect("the shell starts");
     let mut input = shell.stdin.take().expect("a pipe");
     let mut output = BufReader::new(shell.stdout.take().expect("a pipe"));
     let used = answered((&mut input, &mut output), ".servers", |line| line.contains("in use"));
@@ -151,17 +157,21 @@ fn a_shell_goes_on_with_another_node_and_says_so() {
     let count = |line: &str| line.trim().parse::<u32>().is_ok();
     for id in 1..=20 {
         if id == 10 {
-            nodes.iter_mut().find(|node| node.name == used).expect("it is one of them").kill();
+            nodes
+                .iter_mut()
+                .find(|node| node.name == used)
+                .expect("the current server is one of the nodes")
+                .kill();
         }
-        writeln!(input, "INSERT INTO t VALUES ({id}, 0, 0);").expect("it reads");
+        writeln!(input, "INSERT INTO t VALUES ({id}, 0, 0);").expect("the shell reads its input");
         let said = answered((&mut input, &mut output), "SELECT count(*) FROM t;", count);
         assert_eq!(said.trim(), id.to_string());
     }
     drop(input);
-    let ended = shell.wait_with_output().expect("it ends");
+    let ended = shell.wait_with_output().expect("the shell exits");
     let errors = String::from_utf8_lossy(&ended.stderr);
     assert!(ended.status.success(), "{errors}");
-    assert!(errors.contains(&format!("{used} is gone; using n")), "{errors}");
+    assert!(errors.contains(&format!("{used} is unavailable; now using n")), "{errors}");
 }
 
 fn typed(lab: &Lab, node: &Node, state: &str) -> Pty {
@@ -171,13 +181,13 @@ fn typed(lab: &Lab, node: &Node, state: &str) -> Pty {
 }
 
 #[test]
-fn a_person_types_statements_over_several_lines_with_completion_and_history() {
+fn interactive_shell_supports_multiline_input_completion_and_history() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 1);
     let state = lab.path("state").display().to_string();
     let mut shell = typed(&lab, &nodes[0], &state);
     let at = shell.until(0, "demo@n1> ");
-    // Unfinished: the answer comes with the semicolon, on another line.
+    // A statement runs only once its semicolon is entered, here on the second line.
     shell.send("SELECT 6 *\r");
     shell.send("7 AS answer;\r");
     let at = shell.until(at, "42");
@@ -188,7 +198,7 @@ fn a_person_types_statements_over_several_lines_with_completion_and_history() {
     let at = shell.until(at, "error: no such column: nonsense");
     let at = shell.until(at, "demo@n1> ");
     assert!(!shell.shown()[at..].contains("not run'\r\n"), "{}", shell.shown());
-    // The last but two, from the history.
+    // Recall the third most recent history entry.
     shell.send("\u{1b}[A\u{1b}[A\u{1b}[A\r");
     let at = shell.until(at, "42");
     shell.send("\u{4}");
@@ -197,7 +207,10 @@ fn a_person_types_statements_over_several_lines_with_completion_and_history() {
     let mode = std::fs::metadata(&history).expect("a file").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     let kept = std::fs::read_to_string(&history).expect("text");
-    assert!(kept.contains("INSERT INTO t (writer) VALUES (77);"), "Tab has completed: {kept}");
+    assert!(
+        kept.contains("INSERT INTO t (writer) VALUES (77);"),
+        "Tab must complete the column name: {kept}"
+    );
 
     let mut again = typed(&lab, &nodes[0], &state);
     let at = again.until(0, "demo@n1> ");

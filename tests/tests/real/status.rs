@@ -1,4 +1,4 @@
-//! `quorate status` as operators know it: owners and copies, latencies and messages between servers.
+//! `quorate status`: owners and copies, and latencies and message counts between servers.
 
 use quorate_tests::{Lab, Node, Pty, eventually};
 use serde_json::{Value, json};
@@ -19,7 +19,7 @@ fn insert(node: &Node) -> Result<(u16, Value), String> {
     post(node, "/db/demo/execute", &json!({ "sql": "INSERT INTO t (number) VALUES (1)" }))
 }
 
-/// The mark of a server's copy of the main shard.
+/// The symbol shown for a server's copy of the main shard.
 fn mark(told: &Value, server: &str) -> String {
     let copies = told["shards"][0]["copies"].as_array().expect("copies").clone();
     let copy = copies.iter().find(|copy| copy["server"] == server).expect("a copy");
@@ -38,7 +38,7 @@ fn owner(lab: &Lab, nodes: &[Node]) -> usize {
 }
 
 #[test]
-fn owners_copies_latencies_and_messages_are_told_by_every_node_and_a_dead_one_is_never_zero() {
+fn every_node_reports_shards_and_stats_and_a_dead_node_is_not_shown_as_zero() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     let all_online = |node: &Node| {
@@ -49,12 +49,12 @@ fn owners_copies_latencies_and_messages_are_told_by_every_node_and_a_dead_one_is
         if (owners, copies) == (1, 2) { Ok(told) } else { Err(told.to_string()) }
     };
     for node in &nodes {
-        let told = eventually("all copies are whole", SETTLE, || all_online(node));
+        let told = eventually("all copies are online", SETTLE, || all_online(node));
         let shard = &told["shards"][0];
         assert_eq!((&shard["database"], &shard["writes"]), (&json!("demo"), &json!("yes")));
         assert_eq!(shard["write_quorum"], json!({ "rule": "majority", "copies": 2, "of": 3 }));
         assert_eq!(mark(&told, shard["owner"].as_str().unwrap()), "X");
-        assert_eq!(told.get("latency"), None, "only what was asked for");
+        assert_eq!(told.get("latency"), None, "only the requested sections may appear");
     }
     for _ in 0..50 {
         assert_eq!(insert(&nodes[1]).map(|answer| answer.0), Ok(200));
@@ -69,7 +69,7 @@ fn owners_copies_latencies_and_messages_are_told_by_every_node_and_a_dead_one_is
         assert!((1..2_000_000).contains(&measured["average_us"].as_u64().unwrap()), "{before}");
         assert!(measured["worst_us"].as_u64() >= measured["average_us"].as_u64(), "{before}");
         let back = pair(&before, "latency", &other.name, &dead);
-        assert_eq!(*back, Value::Null, "it owns nothing: {before}");
+        assert_eq!(*back, Value::Null, "a non-owner measures no latency: {before}");
     }
     assert_eq!(insert(&nodes[asked]).map(|answer| answer.0), Ok(200));
     let after = told(&lab, &nodes[asked], &["--all"]);
@@ -81,7 +81,10 @@ fn owners_copies_latencies_and_messages_are_told_by_every_node_and_a_dead_one_is
             };
             for way in ["sent", "received"] {
                 assert!(total(&before, way) > 0, "{before}");
-                assert!(total(&after, way) > total(&before, way), "they grow: {after}");
+                assert!(
+                    total(&after, way) > total(&before, way),
+                    "the counters must increase: {after}"
+                );
             }
             assert!(total(&after, "received") <= total(&after, "sent") + 100, "{after}");
         }
@@ -98,28 +101,31 @@ fn owners_copies_latencies_and_messages_are_told_by_every_node_and_a_dead_one_is
         let moved = moved && mark(&told, &dead) == shown && shard["writes"] == "yes";
         if moved { Ok((told.clone(), owner)) } else { Err(told.to_string()) }
     };
-    let (told, heir) = eventually("another owns it", SETTLE, || moved("-"));
-    assert_eq!(told["unanswered"], json!([{ "server": dead, "why": "not in reach" }]));
-    assert_eq!(pair(&told, "messages", &dead, &heir)["sent"], Value::Null, "not zero: {told}");
+    let (told, heir) = eventually("another node becomes the owner", SETTLE, || moved("-"));
+    assert_eq!(told["unanswered"], json!([{ "server": dead, "why": "unreachable" }]));
+    assert_eq!(
+        pair(&told, "messages", &dead, &heir)["sent"],
+        Value::Null,
+        "a dead node's counters must be null, not zero: {told}"
+    );
     assert!(!pair(&told, "messages", &heir, &dead)["sent"].is_null(), "{told}");
     assert_eq!(pair(&told, "latency", &dead, &heir)["measured"], Value::Null, "{told}");
 
     let (code, said) = status(&lab, &nodes[asked], &["--db", "--latency", "--messages"]);
     assert_eq!(code, 0, "{said}");
     let heading = said.lines().find(|line| line.trim_start().starts_with("AWAY"));
-    assert!(heading.is_some(), "the dead column says so:\n{said}");
-    assert!(said.contains(&format!("NO ANSWER: {dead} (not in reach)")), "{said}");
-    assert!(!said.contains("REGISTRATION"), "the servers were not asked for:\n{said}");
-    let row = said.lines().find(|line| line.starts_with("main")).expect("its row");
-    // Whoever owns it now may be the last column.
+    assert!(heading.is_some(), "the dead node's column must be marked AWAY:\n{said}");
+    assert!(said.contains(&format!("NO ANSWER: {dead} (unreachable)")), "{said}");
+    assert!(!said.contains("REGISTRATION"), "the server table was not requested:\n{said}");
+    let row = said.lines().find(|line| line.starts_with("main")).expect("the shard's row");
+    // Compare whole cells: the new owner's may be the last on the line.
     let has = |cell: &str| row.split_whitespace().any(|held| held == cell);
     assert!(has("yes") && has("X") && has("-"), "{row}");
     assert!(!row.contains('?'), "{row}");
 }
 
 #[test]
-fn a_frozen_server_is_waited_for_briefly_and_named_and_a_shard_without_a_quorum_says_whom_it_lacks()
-{
+fn frozen_server_times_out_quickly_and_lost_quorum_names_the_missing_servers() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     nodes[2].freeze();
@@ -132,25 +138,25 @@ fn a_frozen_server_is_waited_for_briefly_and_named_and_a_shard_without_a_quorum_
     nodes[2].thaw();
     nodes[1].kill();
     nodes[2].kill();
-    let told = eventually("it is known that nobody can write", SETTLE, || {
+    let told = eventually("the shard is reported as not writable", SETTLE, || {
         let told = told(&lab, &nodes[0], &["--db"]);
         let why = told["shards"][0]["why"].as_str().unwrap_or_default().to_owned();
-        let known = told["shards"][0]["writes"] == "no" && why.contains("nobody owns it");
+        let known = told["shards"][0]["writes"] == "no" && why.contains("no owner");
         if known { Ok(why) } else { Err(told.to_string()) }
     });
     assert!(told.contains("n2") && told.contains("n3") && !told.contains("n1"), "{told}");
     let (code, said) = status(&lab, &nodes[0], &["--db"]);
-    assert!(code == 0 && said.contains("WRITES: demo/main takes none"), "{said}");
-    let row = said.lines().find(|line| line.starts_with("main")).expect("its row");
+    assert!(code == 0 && said.contains("WRITES: demo/main is not writable"), "{said}");
+    let row = said.lines().find(|line| line.starts_with("main")).expect("the shard's row");
     assert!(row.contains(" NO "), "{row}");
 }
 
 #[test]
-fn wrong_flags_and_parameters_say_what_there_is() {
+fn invalid_flags_and_parameters_list_the_valid_ones() {
     let lab = Lab::loopback();
     let nodes = with_database(&lab, 1);
     for (args, expected, part) in [
-        (&["--db", "nothing"][..], 1, "there is no database 'nothing'; `quorate db list`"),
+        (&["--db", "nothing"][..], 1, "database 'nothing' does not exist; run `quorate db list`"),
         (&["--latencies"], 2, "'--latency'"),
         (&["--db", "demo", "more"], 2, "unexpected argument 'more'"),
         (&["--interval", "2", "--db"], 2, "--watch"),
@@ -158,12 +164,12 @@ fn wrong_flags_and_parameters_say_what_there_is() {
         let (code, said) = status(&lab, &nodes[0], args);
         assert!(code == expected && said.contains(part), "{args:?}: {code} {said}");
     }
-    let (code, said) = nodes[0].get("/status?latencies=true").expect("it answers");
+    let (code, said) = nodes[0].get("/status?latencies=true").expect("a response");
     let error = said["error"].as_str().unwrap_or_default();
     assert!(code == 400 && error.contains("messages=true"), "{code} {said}");
-    let (code, said) = nodes[0].get("/status?db=demo&latency=true").expect("it answers");
+    let (code, said) = nodes[0].get("/status?db=demo&latency=true").expect("a response");
     assert!(code == 200 && said["shards"][0]["writes"] == "yes", "{code} {said}");
-    assert_eq!(said["latency"], json!([]), "there is nobody else");
+    assert_eq!(said["latency"], json!([]), "a single node has no peer latencies");
     let shown = |columns: u16| {
         let command = lab.command(1, &["status", "--all", "--data", &data(&nodes[0])]);
         let mut terminal = Pty::start(command, (columns, 60));
@@ -177,7 +183,7 @@ fn wrong_flags_and_parameters_say_what_there_is() {
     }
     let metrics = nodes[0]
         .exchange(b"GET /metrics HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n", SETTLE);
-    let metrics = metrics.expect("it answers");
+    let metrics = metrics.expect("a response");
     assert!(metrics.contains("\nquorate_shards_owned 1\n"), "{metrics}");
     assert!(metrics.contains("\nquorate_shards_refusing_writes 0\n"), "{metrics}");
 }

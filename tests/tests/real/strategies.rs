@@ -1,4 +1,4 @@
-//! Which servers clients use, and what becomes of a client that does not behave.
+//! The native client protocol: server selection strategies, clients that stop reading, and TLS.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -19,12 +19,12 @@ use super::databases::{SETTLE, data};
 use super::tls::{Authority, HERE};
 
 fn metrics(node: &Node) -> String {
-    let (code, text) = node.get("/metrics").expect("it answers");
+    let (code, text) = node.get("/metrics").expect("a response");
     assert_eq!(code, 200, "{text}");
     text.as_str().expect("text").to_owned()
 }
 
-/// How many requests a node has served over its client port.
+/// The number of requests that a node has served on its client port.
 fn requests(node: &Node) -> u64 {
     let text = metrics(node);
     let line = text.lines().find(|line| line.starts_with("quorate_client_requests_total "));
@@ -35,46 +35,47 @@ fn served(nodes: &[Node]) -> Vec<u64> {
     nodes.iter().map(requests).collect()
 }
 
-/// What each has served since it had served that much.
+/// The number of requests that each node has served since the counts in `before`.
 fn served_since(before: &[u64], nodes: &[Node]) -> Vec<u64> {
     served(nodes).iter().zip(before).map(|(now, before)| now - before).collect()
 }
 
-/// Has a client of this URL read so often, each time by a connection of its own or not; what each node
-/// has served of that.
+/// Opens `connections` clients in turn and runs `reads` queries on each. Returns how many each node
+/// served.
 fn spread(lab: &Lab, nodes: &[Node], url: &str, connections: u32, reads: u32) -> Vec<u64> {
     let before = served(nodes);
     on(lab, async || {
         for _ in 0..connections {
             let client = Client::connect(url).await.expect(url);
             for _ in 0..reads {
-                client.query("SELECT 1", ()).await.expect("it reads");
+                client.query("SELECT 1", ()).await.expect("the query succeeds");
             }
         }
     });
     served_since(&before, nodes)
 }
 
-/// What each node has served of 60 reads of one client that has found all of `expected`.
+/// Waits until one client has used all nodes in `expected`, then runs 60 queries. Returns how many
+/// each node served.
 fn in_turns(lab: &Lab, nodes: &[Node], url: &str, expected: Range<usize>) -> Vec<u64> {
     on(lab, async || {
         let (first, began) = (served(nodes), Instant::now());
         let client = Client::connect(url).await.expect(url);
-        // It gets to know them one after the other.
+        // The client connects to the servers gradually.
         while served_since(&first, nodes)[expected.clone()].contains(&0) {
             assert!(began.elapsed() < SETTLE, "{:?}", served_since(&first, nodes));
-            client.query("SELECT 1", ()).await.expect("it reads");
+            client.query("SELECT 1", ()).await.expect("the query succeeds");
         }
         let before = served(nodes);
         for _ in 0..60 {
-            client.query("SELECT 1", ()).await.expect("it reads");
+            client.query("SELECT 1", ()).await.expect("the query succeeds");
         }
         served_since(&before, nodes)
     })
 }
 
 #[test]
-fn each_strategy_spreads_requests_as_it_says_and_a_client_stays_in_its_data_center() {
+fn strategies_distribute_requests_and_prefer_the_local_data_center() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let known = |more: &str| url(&nodes, &format!("token={token}&{more}"));
@@ -87,7 +88,7 @@ fn each_strategy_spreads_requests_as_it_says_and_a_client_stays_in_its_data_cent
     println!("60 requests of 30 clients: round-robin-connect {connects:?}");
     assert!(connects.iter().all(|count| *count > 0), "{connects:?}");
 
-    // n2 and n3 are in the client's data centre.
+    // Put n2 and n3 in the client's data center.
     let (code, said) = lab.run(1, &["db", "config", "demo", "--json", "--data", &data(&nodes[0])]);
     assert_eq!(code, 0, "{said}");
     let shown: serde_json::Value = serde_json::from_str(&said).expect("JSON");
@@ -102,62 +103,63 @@ fn each_strategy_spreads_requests_as_it_says_and_a_client_stays_in_its_data_cent
     assert_eq!(code, 0, "{said}");
     let from_rome = |more: &str| url([&nodes[0]], &format!("token={token}&{more}"));
     let here = from_rome("data-center=austin&strategy=round-robin-request");
-    // The seed is elsewhere; it learns of its own data centre's servers, and goes over to them.
+    // The seed is in another data center. The client discovers its local servers and switches to
+    // them.
     let counts = in_turns(&lab, &nodes, &here, 1..3);
-    println!("60 requests of a client in n2's and n3's data centre: {counts:?}");
+    println!("60 requests from the data center of n2 and n3: {counts:?}");
     assert_eq!(counts[0], 0, "{counts:?}");
     assert!(counts[1] >= 20 && counts[2] >= 20, "{counts:?}");
-    // With one server less it stays in its data centre.
+    // When one local server fails, the client uses the other.
     on(&lab, async || {
-        let client = Client::connect(&here).await.expect("one is there").timeout(SETTLE);
-        client.query("SELECT 1", ()).await.expect("it reads");
+        let client = Client::connect(&here).await.expect("a reachable server").timeout(SETTLE);
+        client.query("SELECT 1", ()).await.expect("the query succeeds");
         nodes[1].kill();
-        // It may ask n1 until it has found its way.
+        // The client may use n1 until it has connected to n3.
         let (found, began) = (requests(&nodes[2]), Instant::now());
         while requests(&nodes[2]) == found {
-            assert!(began.elapsed() < SETTLE, "it stays with {:?}", client.view().using);
-            client.query("SELECT 1", ()).await.expect("somebody answers");
+            assert!(began.elapsed() < SETTLE, "the client still uses {:?}", client.view().using);
+            client.query("SELECT 1", ()).await.expect("the query succeeds");
         }
         let before = requests(&nodes[0]);
         for _ in 0..30 {
-            client.query("SELECT 1", ()).await.expect("n3 answers");
+            client.query("SELECT 1", ()).await.expect("n3 responds");
         }
         assert_eq!(requests(&nodes[0]), before);
     });
-    // Without a server of its own it uses the others, and comes back.
+    // Without a local server the client uses a remote one, and switches back when one returns.
     nodes[2].kill();
     on(&lab, async || {
-        let client = Client::connect(&here).await.expect("one is there").timeout(SETTLE);
+        let client = Client::connect(&here).await.expect("a reachable server").timeout(SETTLE);
         let local = client.reading(quorate_io::client::Reading::Local);
-        local.query("SELECT 1", ()).await.expect("n1 answers");
+        local.query("SELECT 1", ()).await.expect("n1 responds");
         nodes[1].start();
         let other = nodes[1].data.display().to_string();
-        eventually("n2 serves", SETTLE, || match lab.run(1, &["status", "--data", &other]) {
+        eventually("n2 is up", SETTLE, || match lab.run(1, &["status", "--data", &other]) {
             (0, _) => Ok(()),
             (code, said) => Err(format!("{code}: {said}")),
         });
         let began = Instant::now();
         while requests(&nodes[1]) == 0 {
-            assert!(began.elapsed() < SETTLE, "it stays with {:?}", local.view().using);
-            local.query("SELECT 1", ()).await.expect("it reads");
+            assert!(began.elapsed() < SETTLE, "the client still uses {:?}", local.view().using);
+            local.query("SELECT 1", ()).await.expect("the query succeeds");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        println!("back in its data centre {:?} after n2 serves", began.elapsed());
+        println!("the client returned to its data center {:?} after n2 came up", began.elapsed());
     });
 }
 
 #[test]
-fn a_client_that_reads_nothing_is_let_go_and_costs_nobody_anything() {
+fn client_that_never_reads_is_disconnected_with_bounded_memory() {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 3);
-    let address = nodes[0].client().expect("it listens");
+    let address = nodes[0].client().expect("a client address");
     let before = resident_kb(nodes[0].id());
     lab.inside(1, || {
-        let mut stream = TcpStream::connect(&address).expect("it listens");
-        stream.set_write_timeout(Some(Duration::from_secs(2))).expect("a time-out");
+        let mut stream = TcpStream::connect(&address).expect("a connection");
+        stream.set_write_timeout(Some(Duration::from_secs(2))).expect("the timeout is set");
         let mut out = BytesMut::new();
         frame(&Hello { magic: MAGIC, token: Some(token.clone()) }, &mut out);
-        // Each answer has a megabyte.
+        // Each response is about 1 MB.
         let big = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000) \
                    SELECT hex(randomblob(500)) FROM n";
         let statements = vec![Statement::new(big)];
@@ -173,12 +175,12 @@ fn a_client_that_reads_nothing_is_let_go_and_costs_nobody_anything() {
             frame(&message, &mut out);
         }
         let began = Instant::now();
-        // The node takes no more of it than it has room for answers.
+        // The node applies backpressure, so this write may time out.
         let _ = stream.write_all(&out);
         let grown = loop {
             let grown = resident_kb(nodes[0].id()).saturating_sub(before);
-            assert!(grown < 160 * 1024, "{grown} kB more");
-            // Others are served meanwhile.
+            assert!(grown < 160 * 1024, "memory grew by {grown} kB");
+            // Other clients are still served.
             let (code, said) = lab.run(1, &["sql", "demo", "SELECT 1", "--data", &data(&nodes[0])]);
             assert_eq!(code, 0, "{said}");
             let nobody = metrics(&nodes[0]).contains("quorate_clients 0");
@@ -187,11 +189,11 @@ fn a_client_that_reads_nothing_is_let_go_and_costs_nobody_anything() {
             }
             std::thread::sleep(Duration::from_millis(500));
         };
-        println!("let go after {:?}, with {grown} kB more in memory", began.elapsed());
+        println!("disconnected after {:?}; memory grew by {grown} kB", began.elapsed());
         assert!(began.elapsed() < Duration::from_secs(45), "{:?}", began.elapsed());
-        stream.set_read_timeout(Some(Duration::from_secs(5))).expect("a time-out");
+        stream.set_read_timeout(Some(Duration::from_secs(5))).expect("the timeout is set");
         let mut rest = Vec::new();
-        // What had been sent before comes, and then the end.
+        // The responses already sent arrive, followed by the end of the stream.
         let ended = stream.read_to_end(&mut rest);
         assert!(rest.len() > 1024, "{ended:?}");
         assert!(rest.len() < 64 * 1024 * 1024, "{} bytes", rest.len());
@@ -199,7 +201,7 @@ fn a_client_that_reads_nothing_is_let_go_and_costs_nobody_anything() {
 }
 
 #[test]
-fn clients_speak_tls_with_a_node_that_does_and_are_told_what_is_wrong_otherwise() {
+fn client_uses_tls_and_reports_tls_mismatches() {
     let lab = Lab::loopback();
     let authority = Authority::new(&lab, "authority");
     let pair = authority.sign(&lab, "node", &HERE, 2099);
@@ -207,17 +209,22 @@ fn clients_speak_tls_with_a_node_that_does_and_are_told_what_is_wrong_otherwise(
     let nodes = [super::tls::secured(&lab, &pair)];
     let (code, said) = lab.run(1, &["db", "create", "demo", "--data", &data(&nodes[0])]);
     assert_eq!(code, 0, "{said}");
-    let token = std::fs::read_to_string(nodes[0].data.join("admin.token")).expect("it is there");
+    let token =
+        std::fs::read_to_string(nodes[0].data.join("admin.token")).expect("the admin token");
     let plain = format!("timeout-ms=4000&token={}", token.trim());
     let secured = |ca: &str| url(&nodes, &format!("{plain}&tls=on&tls-ca={ca}"));
     on(&lab, async || {
-        let client = Client::connect(&secured(&authority.file)).await.expect("it is trusted");
+        let client =
+            Client::connect(&secured(&authority.file)).await.expect("the certificate is trusted");
         client.execute("CREATE TABLE t (id INTEGER PRIMARY KEY)", ()).await.expect("done");
-        let wrong = Client::connect(&secured(&stranger.file)).await.expect_err("not trusted");
+        let wrong = Client::connect(&secured(&stranger.file))
+            .await
+            .expect_err("the certificate is untrusted");
         assert!(wrong.to_string().contains("certificate"), "{wrong}");
-        let refused = Client::connect(&url(&nodes, &plain)).await.expect_err("no TLS");
-        assert!(refused.to_string().contains("tls"), "it says what to do: {refused}");
+        let refused =
+            Client::connect(&url(&nodes, &plain)).await.expect_err("a plaintext client fails");
+        assert!(refused.to_string().contains("tls"), "the error must suggest TLS: {refused}");
         let rows = client.query("SELECT count(*) FROM t", ()).await;
-        assert!(matches!(rows, Ok(_) | Err(Error::TimedOut { .. })), "the node is unharmed");
+        assert!(matches!(rows, Ok(_) | Err(Error::TimedOut { .. })), "the node must keep serving");
     });
 }

@@ -1,4 +1,4 @@
-//! TLS on the HTTP port, at real nodes, with certificates made here.
+//! TLS on the HTTP port and in the proxy, with generated certificates.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -11,14 +11,14 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// An authority, and what it has signed.
+/// A test certificate authority.
 pub(super) struct Authority {
     issuer: Issuer<'static, KeyPair>,
-    /// The file with its certificate.
+    /// The path of the authority's certificate.
     pub(super) file: String,
 }
 
-/// Where certificate and key of a node are.
+/// The paths of a certificate and its private key.
 pub(super) struct Pair {
     certificate: String,
     key: String,
@@ -35,7 +35,7 @@ impl Authority {
         Self { issuer: Issuer::new(params, key), file }
     }
 
-    /// A certificate for these names, good until the end of that year.
+    /// Issues a certificate for `names` that expires at the end of the year `until`.
     pub(super) fn sign(&self, lab: &Lab, file: &str, names: &[&str], until: i32) -> Pair {
         let key = KeyPair::generate().expect("a key");
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
@@ -52,11 +52,11 @@ impl Authority {
 
 pub(super) const HERE: [&str; 2] = ["localhost", "127.0.0.1"];
 
-/// A node that speaks TLS with this certificate, and is up.
+/// Starts a node with this certificate and waits until it is up.
 pub(super) fn secured(lab: &Lab, pair: &Pair) -> Node {
     let mut node = lab.node(1).with(["--tls-cert", &pair.certificate, "--tls-key", &pair.key]);
     node.start();
-    eventually("it is up", SOON, || match lab.run(1, &["status", "--data", &data(&node)]) {
+    eventually("the node is up", SOON, || match lab.run(1, &["status", "--data", &data(&node)]) {
         (0, said) if said.contains("coordinator") => Ok(()),
         (code, said) => Err(format!("{code}: {said}")),
     });
@@ -73,14 +73,14 @@ fn address(node: &Node) -> String {
     json["http"].as_str().expect("an address").to_owned()
 }
 
-/// `quorate status` at this address, with these flags, and with the node's own token.
+/// Runs `quorate status` against `url` with the node's admin token and extra `flags`.
 fn look(lab: &Lab, node: &Node, url: &str, flags: &[&str]) -> (i32, String) {
     let at = data(node);
     lab.run(1, &[&["status", "--http", url, "--data", &at], flags].concat())
 }
 
 #[test]
-fn everything_goes_through_tls_as_it_does_without() {
+fn all_commands_work_over_tls() {
     let lab = Lab::loopback();
     let authority = Authority::new(&lab, "ca");
     let pair = authority.sign(&lab, "n1", &HERE, 2099);
@@ -91,14 +91,15 @@ fn everything_goes_through_tls_as_it_does_without() {
         assert_eq!(code, 0, "{args:?}: {said}");
         said
     };
-    // On its own machine the data directory is enough; elsewhere an authority that is trusted.
+    // With `--data` alone, the node's own certificate is trusted. With `--http`, `--tls-ca` is
+    // needed.
     run(&["db", "create", "demo", "--data", &at]);
     let ca = ["--http", &url, "--tls-ca", &authority.file, "--data", &at];
     run(&[&["sql", "demo", "CREATE TABLE t (id INTEGER PRIMARY KEY)"], &ca[..]].concat());
     run(&[&["sql", "demo", "INSERT INTO t VALUES (4711)"], &ca[..]].concat());
     let said = run(&[&["sql", "demo", "SELECT id FROM t", "--query"], &ca[..]].concat());
     assert!(said.contains("4711"), "{said}");
-    // Of an authority that nobody trusts here.
+    // The shell also trusts the node's certificate through `--data`.
     let (code, said, errors) =
         lab.run_with(1, &["shell", "demo", "--data", &at], &[], "SELECT id FROM t;\n");
     assert!(code == 0 && said.contains("4711"), "{code} {said} {errors}");
@@ -110,14 +111,14 @@ fn everything_goes_through_tls_as_it_does_without() {
     let (code, said, errors) = lab.run_with(1, &flags, &[("QUORATE_TOKEN", token.trim())], "");
     assert_eq!(code, 0, "{said}{errors}");
     let (code, _, errors) = lab.run_with(1, &flags, &[], "");
-    assert!(code == 12 && errors.contains("this cluster has users"), "{code} {errors}");
+    assert!(code == 12 && errors.contains("authentication required"), "{code} {errors}");
     let backup = lab.path("demo.sqlite").display().to_string();
     run(&[&["backup", "demo", &backup], &ca[..]].concat());
     run(&[&["stop"], &ca[..]].concat());
 }
 
 #[test]
-fn a_mismatch_of_any_kind_is_named_and_the_node_goes_on() {
+fn tls_mismatches_give_specific_errors_and_the_node_keeps_serving() {
     let lab = Lab::loopback();
     let authority = Authority::new(&lab, "ca");
     let other = Authority::new(&lab, "other");
@@ -128,17 +129,17 @@ fn a_mismatch_of_any_kind_is_named_and_the_node_goes_on() {
     let ca = ["--tls-ca", authority.file.as_str()];
     let cases: [(&str, &str, &[&str], i32, &str); 6] = [
         (
-            "plain HTTP to TLS",
+            "plain HTTP to a TLS port",
             &format!("http://{at}"),
             &[],
             1,
-            "this port speaks TLS: use https://",
+            "this port requires TLS: use https://",
         ),
-        ("an authority nobody knows", &by_name, &[], 12, "give that with --tls-ca"),
-        ("another authority", &by_name, &["--tls-ca", &other.file], 12, "not trusted here"),
-        ("another name", &format!("https://{at}"), &ca, 12, "is not for 127.0.0.1"),
-        ("TLS and not", &format!("http://{at}"), &ca, 2, "write https://"),
-        ("no such file", &by_name, &["--tls-ca", "nosuch.pem"], 2, "nosuch.pem"),
+        ("unknown authority", &by_name, &[], 12, "pass the CA certificate with --tls-ca"),
+        ("wrong authority", &by_name, &["--tls-ca", &other.file], 12, "is not trusted"),
+        ("wrong host name", &format!("https://{at}"), &ca, 12, "is not valid for 127.0.0.1"),
+        ("--tls-ca with an http URL", &format!("http://{at}"), &ca, 2, "use https://"),
+        ("missing CA file", &by_name, &["--tls-ca", "nosuch.pem"], 2, "nosuch.pem"),
     ];
     for (what, url, flags, expected, part) in cases {
         let (code, said) = look(&lab, &node, url, flags);
@@ -147,21 +148,24 @@ fn a_mismatch_of_any_kind_is_named_and_the_node_goes_on() {
     let (code, said) = look(&lab, &node, &by_name, &ca);
     assert_eq!(code, 0, "{said}");
     let log = node.log();
-    assert!(log.contains("a client spoke plain HTTP"), "the log says so too: {log}");
+    assert!(
+        log.contains("rejected a plain HTTP request on the TLS port"),
+        "the node must log the mismatch: {log}"
+    );
     let mut plain = lab.named("plain", 1);
     plain.start();
-    eventually("it is up", SOON, || plain.view());
+    eventually("the node is up", SOON, || plain.view());
     let (code, said) = look(&lab, &plain, &format!("https://{}", address(&plain)), &ca);
-    assert!(code == 2 && said.contains("does not speak TLS"), "{code} {said}");
-    plain.view().expect("it goes on");
-    eventually("the log says so", SOON, || {
+    assert!(code == 2 && said.contains("does not use TLS"), "{code} {said}");
+    plain.view().expect("the node keeps serving");
+    eventually("the node logs the mismatch", SOON, || {
         let log = plain.log();
-        if log.contains("for TLS give it --tls-cert and --tls-key") { Ok(()) } else { Err(log) }
+        if log.contains("to enable TLS, pass --tls-cert and --tls-key") { Ok(()) } else { Err(log) }
     });
 }
 
 #[test]
-fn a_certificate_that_signed_itself_is_trusted_if_it_is_no_authority() {
+fn self_signed_certificate_is_trusted_unless_it_is_a_ca() {
     let lab = Lab::loopback();
     for (name, is_ca, expected, part) in [
         ("plain", IsCa::ExplicitNoCa, 0, "coordinator"),
@@ -182,7 +186,7 @@ fn a_certificate_that_signed_itself_is_trusted_if_it_is_no_authority() {
 }
 
 #[test]
-fn an_expired_certificate_is_trusted_by_nobody() {
+fn expired_certificate_is_rejected() {
     let lab = Lab::loopback();
     let authority = Authority::new(&lab, "ca");
     let node = secured(&lab, &authority.sign(&lab, "n1", &HERE, 2021));
@@ -192,7 +196,7 @@ fn an_expired_certificate_is_trusted_by_nobody() {
     assert!(said.contains("nothing was sent"), "{said}");
 }
 
-/// The serial number of the certificate that is shown, as the test can tell it: by who signed it.
+/// Checks that the certificate the node currently presents was issued by `authority`.
 fn is_signed_by(lab: &Lab, node: &Node, authority: &Authority) -> Result<(), String> {
     let url = format!("https://{}", address(node));
     match look(lab, node, &url, &["--tls-ca", &authority.file]) {
@@ -202,18 +206,20 @@ fn is_signed_by(lab: &Lab, node: &Node, authority: &Authority) -> Result<(), Str
 }
 
 #[test]
-fn a_renewed_certificate_needs_no_restart_and_a_broken_one_does_no_harm() {
+fn certificate_is_reloaded_without_restart_and_an_invalid_one_is_ignored() {
     let lab = Lab::loopback();
     let authorities = ["first", "second", "third"].map(|name| Authority::new(&lab, name));
     let node = secured(&lab, &authorities[0].sign(&lab, "n1", &HERE, 2099));
-    is_signed_by(&lab, &node, &authorities[0]).expect("the first");
-    // Written over the files that it was started with; found by itself.
+    is_signed_by(&lab, &node, &authorities[0]).expect("the initial certificate");
+    // Overwrite the certificate files. The node notices without a signal.
     let _ = authorities[1].sign(&lab, "n1", &HERE, 2099);
-    eventually("it is noticed", SOON, || is_signed_by(&lab, &node, &authorities[1]));
+    eventually("the node reloads the certificate", SOON, || {
+        is_signed_by(&lab, &node, &authorities[1])
+    });
     let pid = Pid::from_raw(i32::try_from(node.id()).expect("an id")).expect("an id");
     let pair = authorities[2].sign(&lab, "n1", &HERE, 2099);
     kill_process(pid, Signal::HUP).expect("a signal");
-    eventually("asked for, it is read at once", Duration::from_secs(3), || {
+    eventually("SIGHUP reloads the certificate immediately", Duration::from_secs(3), || {
         is_signed_by(&lab, &node, &authorities[2])
     });
     for (file, content) in [(&pair.key, "no key"), (&pair.certificate, "")] {
@@ -223,12 +229,12 @@ fn a_renewed_certificate_needs_no_restart_and_a_broken_one_does_no_harm() {
             let (log, said) = (node.log(), format!("{file}: "));
             if log.contains(&said) { Ok(()) } else { Err(log) }
         });
-        is_signed_by(&lab, &node, &authorities[2]).expect("the one of before");
+        is_signed_by(&lab, &node, &authorities[2]).expect("the previous certificate stays in use");
     }
 }
 
 #[test]
-fn files_that_make_no_certificate_are_named_before_anything_starts() {
+fn invalid_certificate_files_are_reported_before_startup() {
     let lab = Lab::loopback();
     let authority = Authority::new(&lab, "ca");
     let one = authority.sign(&lab, "one", &HERE, 2099);
@@ -244,7 +250,7 @@ fn files_that_make_no_certificate_are_named_before_anything_starts() {
         (&empty, &one.key, ["--tls-cert", "BEGIN CERTIFICATE"]),
         (&text, &one.key, ["--tls-cert", "not a PEM file"]),
         (&one.certificate, &one.certificate, ["--tls-key", "no private key"]),
-        (&one.certificate, &two.key, ["--tls-key", "not the key of the certificate"]),
+        (&one.certificate, &two.key, ["--tls-key", "the key does not match the certificate"]),
     ] {
         let flags = ["start", "--data", &fresh, "--tls-cert", certificate, "--tls-key", key];
         let (code, said) = lab.run(1, &flags);
@@ -253,26 +259,26 @@ fn files_that_make_no_certificate_are_named_before_anything_starts() {
     }
     let (code, said) = lab.run(1, &["start", "--data", &fresh, "--tls-cert", &one.certificate]);
     assert!(code == 2 && said.contains("--tls-key"), "{said}");
-    assert!(!lab.path("fresh").exists(), "nothing was made");
+    assert!(!lab.path("fresh").exists(), "no data directory may be created");
 }
 
 #[test]
-fn a_handshake_that_stays_silent_is_let_go() {
+fn stalled_handshake_times_out() {
     let lab = Lab::loopback();
     let authority = Authority::new(&lab, "ca");
     let node = secured(&lab, &authority.sign(&lab, "n1", &HERE, 2099));
-    // The head of a record, and nothing of what it announces.
+    // A TLS record header without the rest of the record.
     let half = [0x16, 3, 1, 2, 0, 1];
     let begin = Instant::now();
     let mut silent = node.connections(1, &half).expect("a connection").remove(0);
-    silent.set_read_timeout(Some(SOON)).expect("a limit");
+    silent.set_read_timeout(Some(SOON)).expect("the timeout is set");
     let mut rest = Vec::new();
     let _ = silent.read_to_end(&mut rest);
     let waited = begin.elapsed();
     assert!((5..20).contains(&waited.as_secs()), "{waited:?}");
-    // So many that there is no place for another one.
+    // Enough stalled connections to fill all handshake slots.
     let crowd = node.connections(300, &half).expect("connections");
-    eventually("the node answers all the same", Duration::from_secs(60), || {
+    eventually("the node responds again", Duration::from_secs(60), || {
         match lab.run(1, &["status", "--data", &data(&node)]) {
             (0, _) => Ok(()),
             (code, said) => Err(format!("{code}: {said}")),
@@ -282,7 +288,7 @@ fn a_handshake_that_stays_silent_is_let_go() {
 }
 
 #[test]
-fn bytes_that_are_no_tls_harm_nobody() {
+fn garbage_on_the_tls_port_does_not_affect_the_node() {
     let lab = Lab::loopback();
     let authority = Authority::new(&lab, "ca");
     let node = secured(&lab, &authority.sign(&lab, "n1", &HERE, 2099));
@@ -293,7 +299,7 @@ fn bytes_that_are_no_tls_harm_nobody() {
         junk.push(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n".to_vec());
         for bytes in junk {
             let mut stream = TcpStream::connect(&at).expect("connected");
-            stream.set_read_timeout(Some(Duration::from_secs(15))).expect("a limit");
+            stream.set_read_timeout(Some(Duration::from_secs(15))).expect("the timeout is set");
             let _ = stream.write_all(&bytes);
             let mut answer = Vec::new();
             let _ = stream.read_to_end(&mut answer);
@@ -306,9 +312,9 @@ fn bytes_that_are_no_tls_harm_nobody() {
     assert_eq!(code, 0, "{said}");
 }
 
-/// The client is told of one of them by its name, and learns of the others from that one.
+/// The client connects to one server by name and discovers the others through it.
 #[test]
-fn a_client_goes_on_with_servers_whose_certificates_are_for_their_names_alone() {
+fn client_fails_over_to_servers_whose_certificates_have_only_their_names() {
     let lab = Lab::loopback();
     let authority = Authority::new(&lab, "ca");
     let mut nodes: Vec<Node> = (1..=3)
@@ -321,9 +327,11 @@ fn a_client_goes_on_with_servers_whose_certificates_are_for_their_names_alone() 
         .collect();
     nodes.iter_mut().for_each(Node::start);
     let at = data(&nodes[0]);
-    eventually("they are one cluster", SOON, || match lab.run(1, &["status", "--data", &at]) {
-        (0, said) if said.contains("quorum 2 of 3") => Ok(()),
-        (code, said) => Err(format!("{code}: {said}")),
+    eventually("the nodes form one cluster", SOON, || {
+        match lab.run(1, &["status", "--data", &at]) {
+            (0, said) if said.contains("quorum 2 of 3") => Ok(()),
+            (code, said) => Err(format!("{code}: {said}")),
+        }
     });
     for args in [
         &["db", "create", "demo", "--data", &at][..],
@@ -345,16 +353,16 @@ fn a_client_goes_on_with_servers_whose_certificates_are_for_their_names_alone() 
     let insert = r#"{"sql": "INSERT INTO t DEFAULT VALUES", "timeout_ms": 20000}"#;
     let write = |what: &str| {
         let answer = proxy.send(&lab, "POST", "/db/demo/execute", &token, insert);
-        let (code, said) = answer.expect("an answer");
+        let (code, said) = answer.expect("a response");
         assert_eq!(code, 200, "{what}: {said}");
     };
-    write("while all are there");
+    write("before the failure");
     nodes[0].kill();
-    write("with the others");
+    write("after failover");
 }
 
 #[test]
-fn a_proxy_speaks_tls_with_the_cluster_and_on_its_own_port() {
+fn proxy_uses_tls_upstream_and_on_its_own_port() {
     let lab = Lab::loopback();
     let authority = Authority::new(&lab, "ca");
     let pair = authority.sign(&lab, "n1", &HERE, 2100);
@@ -383,7 +391,7 @@ fn a_proxy_speaks_tls_with_the_cluster_and_on_its_own_port() {
         let proxy = Proxy::start(&lab, name, &[&["--to", &to], &flags[..]].concat());
         let shown = format!("Bearer {token}");
         let answer = proxy.send(&lab, "POST", "/db/demo/query", &shown, body);
-        let (code, said) = answer.expect("an answer");
+        let (code, said) = answer.expect("a response");
         assert!(code == 503 && said.contains("nothing-done"), "{name}: {code} {said}");
         assert!(flags.is_empty() || said.contains("TLS"), "{name}: {said}");
     }
@@ -391,11 +399,11 @@ fn a_proxy_speaks_tls_with_the_cluster_and_on_its_own_port() {
         run(&["proxy", "--to", &to, "--tls-ca", "/nowhere.pem", "--listen", "127.0.0.1:0"]);
     assert!(code == 2 && said.contains("/nowhere.pem"), "{code} {said}");
 
-    // A year later both the authority and what it has signed are renewed, under the same names.
+    // Renew both the authority and the node's certificate under the same file names.
     Authority::new(&lab, "ca").sign(&lab, "n1", &HERE, 2100);
     node.kill();
     node.start();
-    eventually("the proxy trusts the new ones", SOON, || {
+    eventually("the proxy trusts the new certificate", SOON, || {
         match lab.run(1, &[&sql[..], &trust[..]].concat()) {
             (0, said) if said.contains("42") => Ok(()),
             (code, said) => Err(format!("{code}: {said}")),

@@ -1,4 +1,4 @@
-//! Interactive transactions of clients: each as a whole, once, or not at all.
+//! Interactive transactions of the native client are atomic and applied at most once.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +11,8 @@ use quorate_tests::{Lab, Over, eventually};
 use super::clients::{connect, on, url, with_user};
 use super::databases::SETTLE;
 
-/// One more, by reading what there is first. False: it is not done, and the owner has said why.
+/// Increments the counter in a read-modify-write transaction. Returns false if the transaction is
+/// known not to have been applied.
 async fn add_one(client: &Client) -> Result<bool, Error> {
     let lost = |error: &Error| {
         matches!(error, Error::Shard(ShardError::TransactionLost { .. }) | Error::TimedOut { .. })
@@ -31,7 +32,7 @@ async fn add_one(client: &Client) -> Result<bool, Error> {
 }
 
 #[test]
-fn a_transaction_of_a_client_reads_what_it_wrote_and_is_done_or_undone_as_a_whole() {
+fn transaction_reads_its_own_writes_and_commits_or_rolls_back_atomically() {
     let lab = Lab::loopback();
     let (nodes, token) = with_user(&lab, 3);
     let url = url(&nodes, &format!("token={token}"));
@@ -45,7 +46,7 @@ fn a_transaction_of_a_client_reads_what_it_wrote_and_is_done_or_undone_as_a_whol
         let seen = transaction.fetch::<(i64, i64)>("SELECT id, number FROM t", ()).await.unwrap();
         assert_eq!(seen, [(1, 7)]);
         let elsewhere = client.fetch_one::<(i64,)>("SELECT count(*) FROM t", ()).await.unwrap();
-        assert_eq!(elsewhere, (0,), "it is not done yet");
+        assert_eq!(elsewhere, (0,), "uncommitted rows must not be visible");
         let done = transaction.commit().await.unwrap();
         let after = client.fetch_one::<(i64,)>("SELECT number FROM t", ()).await.unwrap();
         assert_eq!(after, (7,));
@@ -54,27 +55,27 @@ fn a_transaction_of_a_client_reads_what_it_wrote_and_is_done_or_undone_as_a_whol
         let mut undone = client.begin().await.unwrap();
         undone.execute("DELETE FROM t", ()).await.unwrap();
         undone.rollback().await.unwrap();
-        // One that is dropped is undone too, and holds up nobody for long.
+        // A dropped transaction is rolled back and does not block other writers for long.
         let mut dropped = client.begin().await.unwrap();
         dropped.execute("DELETE FROM t", ()).await.unwrap();
         drop(dropped);
         let began = Instant::now();
         let count = client.execute("UPDATE t SET writer = 1", ()).await.unwrap().affected();
         assert_eq!(count, 1);
-        println!("the next write after one that was dropped: {:?}", began.elapsed());
+        println!("the first write after a dropped transaction took {:?}", began.elapsed());
 
-        // One that does nothing for a while is ended by the owner, which says so.
+        // The owner aborts an idle transaction and reports why.
         let (idle, error) = loop {
             let mut idle = client.begin().await.unwrap();
             idle.execute("DELETE FROM t", ()).await.unwrap();
             tokio::time::sleep(Duration::from_millis(2500)).await;
             let error = idle.execute("DELETE FROM t", ()).await.unwrap_err().to_string();
-            // Another is elected meanwhile only where the machine was held up.
-            if !error.contains("the owner of the shard has changed") {
+            // Retry if a stall of the machine caused an election in the meantime.
+            if !error.contains("the shard's owner changed") {
                 break (idle, error);
             }
         };
-        assert!(error.contains("nothing was asked"), "{error}");
+        assert!(error.contains("reached the idle limit"), "{error}");
         let error = idle.commit().await.unwrap_err();
         assert!(matches!(error, Error::Shard(ShardError::TransactionLost { .. })), "{error}");
         assert_eq!(client.fetch_one::<(i64,)>("SELECT count(*) FROM t", ()).await.unwrap(), (1,));
@@ -82,7 +83,7 @@ fn a_transaction_of_a_client_reads_what_it_wrote_and_is_done_or_undone_as_a_whol
 }
 
 #[test]
-fn counts_by_transactions_lose_nothing_and_add_nothing_while_nodes_are_killed() {
+fn counter_transactions_apply_exactly_once_while_nodes_are_killed() {
     let lab = Lab::loopback();
     let (mut nodes, token) = with_user(&lab, 3);
     let known = url(&nodes, &format!("token={token}"));
@@ -105,7 +106,7 @@ fn counts_by_transactions_lose_nothing_and_add_nothing_while_nodes_are_killed() 
             });
         };
         let counters: Vec<_> = (0..4).map(|_| scope.spawn(counter)).collect();
-        // Whatever fails here, they end.
+        // Stop the client threads even if this thread panics.
         let ended = Over(&over);
         for round in 0..4 {
             std::thread::sleep(Duration::from_millis(1500));
@@ -113,7 +114,7 @@ fn counts_by_transactions_lose_nothing_and_add_nothing_while_nodes_are_killed() 
             nodes[at].kill();
             std::thread::sleep(Duration::from_millis(700));
             nodes[at].start();
-            eventually("all are back", SETTLE, || {
+            eventually("all nodes are online again", SETTLE, || {
                 let view = nodes[(at + 1) % 3].view()?;
                 let online = view.servers.iter().filter(|s| s.status == "ONLINE").count();
                 if online == 3 { Ok(()) } else { Err(format!("{online} are ONLINE")) }
@@ -127,12 +128,13 @@ fn counts_by_transactions_lose_nothing_and_add_nothing_while_nodes_are_killed() 
         counters.into_iter().for_each(|counter| counter.join().expect("no error"));
     });
     let (done, lost) = (done.into_inner().unwrap(), lost.into_inner().unwrap());
-    println!("{done} transactions done, {lost} lost and told so, under 4 kills");
+    println!("{done} transactions committed and {lost} reported as lost, with 4 kills");
     let count = on(&lab, async || {
-        // This one has seen nothing yet, and asks for all that anybody was told.
+        // A new client has no consistency token, so it needs a linearizable read to see every
+        // commit.
         let client = connect(&known).await.reading(Reading::Linearizable);
         client.fetch_one::<(i64,)>("SELECT number FROM t", ()).await.unwrap().0
     });
-    assert_eq!(count, done, "each that was done counts once");
-    assert!(done > 100, "{done} were done");
+    assert_eq!(count, done, "each committed transaction must count exactly once");
+    assert!(done > 100, "only {done} transactions committed");
 }

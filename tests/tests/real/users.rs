@@ -1,4 +1,4 @@
-//! Users, their roles, passwords and tokens, at real nodes.
+//! Authentication and authorization: users, roles, passwords and tokens.
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +8,7 @@ use quorate_tests::{Door, Lab, Node, eventually};
 use serde_json::json;
 
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How long a change may take to reach a node that is in contact.
+/// The time within which a change must reach a connected node.
 const AT_ONCE: Duration = Duration::from_secs(1);
 const PASSWORD: &str = "correct horse battery";
 
@@ -16,7 +16,8 @@ fn data(node: &Node) -> String {
     node.data.display().to_string()
 }
 
-/// Runs a command at `node`, as the owner of its data directory; insists that it succeeds.
+/// Runs a command against `node` with its admin token, asserts success, and returns standard
+/// output.
 #[track_caller]
 pub(super) fn run(lab: &Lab, node: &Node, args: &[&str]) -> String {
     let (code, said, errors) = lab.run_with(1, &[args, &["--data", &data(node)]].concat(), &[], "");
@@ -24,12 +25,15 @@ pub(super) fn run(lab: &Lab, node: &Node, args: &[&str]) -> String {
     said
 }
 
-/// A token of `user`, made at `node`.
+/// Creates a token called `name` for `user` and returns it.
 #[track_caller]
 pub(super) fn token(lab: &Lab, node: &Node, user: &str, name: &str) -> String {
     let said = run(lab, node, &["user", "token", "add", user, "--name", name]);
     let token = said.trim().to_owned();
-    assert!(token.starts_with("quorate_") && token.len() == 51, "nothing but the token: {said}");
+    assert!(
+        token.starts_with("quorate_") && token.len() == 51,
+        "the output must be only the token: {said}"
+    );
     token
 }
 
@@ -37,7 +41,7 @@ fn bearer(token: &str) -> String {
     format!("authorization: Bearer {token}\r\n")
 }
 
-/// The status and the answer of a request that shows this.
+/// Sends a request with the header lines in `shown`. Returns the status code and the raw response.
 fn ask(
     node: &Node,
     method: &str,
@@ -58,10 +62,11 @@ fn ask(
 
 #[track_caller]
 fn status(node: &Node, method: &str, path: &str, shown: &str, body: &str) -> u16 {
-    ask(node, method, path, shown, body).expect("an answer").0
+    ask(node, method, path, shown, body).expect("a response").0
 }
 
-/// A cluster of `count` nodes with a database `demo`, an admin `ada`, a writer `bob`, a reader `eve`.
+/// Starts a cluster of `count` nodes with the database `demo`, the admin `ada`, the writer `bob`
+/// and the reader `eve`.
 fn with_users(lab: &Lab, count: usize) -> Vec<Node> {
     let mut nodes = lab.nodes(count);
     nodes.iter_mut().for_each(Node::start);
@@ -74,7 +79,7 @@ fn with_users(lab: &Lab, count: usize) -> Vec<Node> {
     nodes
 }
 
-/// Each path with what it asks for: 0 nothing, 1 a reader, 2 a writer, 3 an admin.
+/// Method, path, body and required role of each endpoint: 0 none, 1 reader, 2 writer, 3 admin.
 const PATHS: [(&str, &str, &str, usize); 30] = [
     ("GET", "/healthz", "", 0),
     ("GET", "/readyz", "", 0),
@@ -105,18 +110,18 @@ const PATHS: [(&str, &str, &str, usize); 30] = [
     ("POST", "/admin/server", r#"{"server": "nosuch", "todo": "remove"}"#, 3),
     ("GET", "/users", "", 3),
     ("POST", "/users", r#"{"todo": "drop", "user": "nosuch"}"#, 3),
-    // Last, for it ends the node.
+    // Must be last, because it stops the node.
     ("POST", "/admin/stop", "{}", 3),
 ];
 
 #[test]
-fn each_role_may_what_it_may_at_every_path_and_no_more() {
+fn every_endpoint_enforces_its_required_role() {
     let lab = Lab::loopback();
     let nodes = with_users(&lab, 1);
     let node = &nodes[0];
     let own = fs::read_to_string(node.data.join("admin.token")).expect("a token");
     let token = |user: &str| bearer(&token(&lab, node, user, "t"));
-    // What each shows, and up to what it may.
+    // Each credential header with the role level that it grants.
     let shown = [
         (String::new(), 0),
         ("authorization: Digest x\r\n".to_owned(), 0),
@@ -129,10 +134,10 @@ fn each_role_may_what_it_may_at_every_path_and_no_more() {
     for (method, path, body, needed) in PATHS {
         for (number, (shown, may)) in shown.iter().enumerate() {
             if path == "/admin/stop" && number == shown.len() {
-                continue; // It has ended by then.
+                continue; // The node has already stopped.
             }
             let Ok((code, said)) = ask(node, method, path, shown, body) else {
-                assert!(path == "/admin/stop" && *may == 3, "{method} {path}: no answer");
+                assert!(path == "/admin/stop" && *may == 3, "{method} {path}: no response");
                 continue;
             };
             let named = ["", "reader", "writer", "admin"][needed];
@@ -142,7 +147,7 @@ fn each_role_may_what_it_may_at_every_path_and_no_more() {
                     let expected = if path == "/nowhere" { 404 } else { code };
                     assert!(code == expected && code != 405, "{method} {path}: {said}");
                 }
-                // Who shows nothing that is known.
+                // Missing or invalid credentials.
                 (false, 0) => {
                     let often = code == 429 && number == 2;
                     assert!(code == 401 || often, "{method} {path} {number}: {said}");
@@ -150,7 +155,7 @@ fn each_role_may_what_it_may_at_every_path_and_no_more() {
                 }
                 (false, _) => {
                     assert_eq!(code, 403, "{method} {path} {number}: {said}");
-                    assert!(said.contains(&format!("needs the role {named}")), "{said}");
+                    assert!(said.contains(&format!("requires the {named} role")), "{said}");
                 }
             }
         }
@@ -158,7 +163,7 @@ fn each_role_may_what_it_may_at_every_path_and_no_more() {
 }
 
 #[test]
-fn a_user_added_on_one_node_works_on_the_others_at_once_and_a_dropped_token_nowhere() {
+fn token_creation_and_revocation_reach_all_nodes_promptly() {
     let lab = Lab::loopback();
     let nodes = with_users(&lab, 3);
     let mut slowest = Duration::ZERO;
@@ -167,7 +172,7 @@ fn a_user_added_on_one_node_works_on_the_others_at_once_and_a_dropped_token_nowh
         let shown = bearer(&token(&lab, node, "bob", &name));
         let begin = Instant::now();
         for other in &nodes {
-            eventually("the token is good everywhere", AT_ONCE, || {
+            eventually("the node accepts the token", AT_ONCE, || {
                 match ask(other, "GET", "/status", &shown, "")? {
                     (200, _) => Ok(()),
                     (_, said) => Err(said),
@@ -177,20 +182,24 @@ fn a_user_added_on_one_node_works_on_the_others_at_once_and_a_dropped_token_nowh
         }
         run(&lab, node, &["user", "token", "drop", "bob", &name]);
         for other in &nodes {
-            eventually("the token is good nowhere", AT_ONCE, || {
+            eventually("the node rejects the token", AT_ONCE, || {
                 match ask(other, "GET", "/status", &shown, "")? {
                     (401, _) => Ok(()),
                     (_, said) => Err(said),
                 }
             });
         }
-        assert_eq!(status(node, "GET", "/status", &shown, ""), 401, "at the node that dropped it");
+        assert_eq!(
+            status(node, "GET", "/status", &shown, ""),
+            401,
+            "the revoking node must reject the token"
+        );
     }
-    println!("a new token was good on three nodes after {slowest:?} at most");
+    println!("a new token reached all three nodes within {slowest:?}");
 }
 
 #[test]
-fn a_writer_who_is_dismissed_writes_no_more_in_what_is_under_way() {
+fn revoking_write_access_stops_open_transactions_and_pipelines() {
     let lab = Lab::loopback();
     let nodes = with_users(&lab, 1);
     let (node, shown) = (&nodes[0], bearer(&token(&lab, &nodes[0], "bob", "t")));
@@ -203,36 +212,36 @@ fn a_writer_who_is_dismissed_writes_no_more_in_what_is_under_way() {
         let (_, answer) = said.split_once("\r\n\r\n").ok_or("no body")?;
         serde_json::from_str::<serde_json::Value>(answer).map_err(|error| error.to_string())
     };
-    let begun = pipeline(&json!(null), &["BEGIN", "INSERT INTO t VALUES (1)"]).expect("an answer");
+    let begun = pipeline(&json!(null), &["BEGIN", "INSERT INTO t VALUES (1)"]).expect("a response");
     assert_eq!(begun["results"][1]["type"], "ok", "{begun}");
     run(&lab, node, &["user", "role", "bob", "reader"]);
     let more = ["INSERT INTO t VALUES (2)", "COMMIT"];
-    let answer = pipeline(&begun["baton"], &more).expect("an answer");
+    let answer = pipeline(&begun["baton"], &more).expect("a response");
     let types = [&answer["results"][0]["type"], &answer["results"][1]["type"]];
     assert_eq!(types, ["error", "error"], "{answer}");
     assert!(answer["results"][0]["error"]["message"].to_string().contains("bob"), "{answer}");
 
-    // Each waits a while, and he is dismissed between two of them.
+    // Each statement is slow, so the user is dropped between two of them.
     run(&lab, node, &["user", "role", "bob", "writer"]);
     let slow = "INSERT INTO t SELECT 10 + count(*) FROM t, (WITH RECURSIVE n(i) AS (VALUES(1) \
                 UNION ALL SELECT i + 1 FROM n WHERE i < 300000) SELECT max(i) FROM n)";
     let answer = std::thread::scope(|scope| {
         let asked = scope.spawn(|| pipeline(&json!(null), &[slow; 100]));
-        eventually("the first is done", PATIENCE, || {
+        eventually("the first statement is applied", PATIENCE, || {
             let said = run(&lab, node, &["sql", "demo", "SELECT count(*) FROM t", "--json"]);
             let rows: serde_json::Value = serde_json::from_str(&said).expect("JSON");
             if rows["results"][0]["rows"][0][0] == 0 { Err(said) } else { Ok(()) }
         });
         run(&lab, node, &["user", "drop", "bob"]);
-        asked.join().expect("it asks")
+        asked.join().expect("the request thread finishes")
     });
-    let answer = answer.expect("an answer, soon: nothing of the rest is done");
+    let answer = answer.expect("a prompt response, because the remaining statements are skipped");
     let results = answer["results"].as_array().expect("results");
     assert!(results[0]["type"] == "ok" && results[99]["type"] == "error", "{answer}");
 }
 
 #[test]
-fn a_stream_of_layouts_ends_when_its_token_is_dropped_or_expires() {
+fn event_stream_ends_when_its_token_is_revoked_or_expires() {
     let lab = Lab::loopback();
     let nodes = with_users(&lab, 1);
     let shown = bearer(&token(&lab, &nodes[0], "eve", "t"));
@@ -241,22 +250,27 @@ fn a_stream_of_layouts_ends_when_its_token_is_dropped_or_expires() {
     std::thread::sleep(Duration::from_millis(200));
     run(&lab, &nodes[0], &["user", "token", "drop", "eve", "t"]);
     let stream = &mut streams[0];
-    stream.set_read_timeout(Some(Duration::from_secs(5))).expect("a limit");
+    stream.set_read_timeout(Some(Duration::from_secs(5))).expect("the timeout is set");
     let mut told = Vec::new();
     std::io::Read::read_to_end(stream, &mut told).expect("the stream ends");
     let told = String::from_utf8_lossy(&told);
-    assert_eq!(told.matches("event: layout").count(), 1, "the first, and none after: {told}");
+    assert_eq!(
+        told.matches("event: layout").count(),
+        1,
+        "only the initial layout may be sent: {told}"
+    );
     let expires = ["user", "token", "add", "eve", "--expires", "5s"];
     let shown = bearer(run(&lab, &nodes[0], &expires).trim());
     let request = format!("GET /events HTTP/1.1\r\nhost: n\r\nconnection: close\r\n{shown}\r\n");
     let mut stream = nodes[0].connections(1, request.as_bytes()).expect("a stream").remove(0);
-    stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a limit");
+    stream.set_read_timeout(Some(Duration::from_secs(20))).expect("the timeout is set");
     let mut told = String::new();
-    std::io::Read::read_to_string(&mut stream, &mut told).expect("it ends, with nothing happening");
+    std::io::Read::read_to_string(&mut stream, &mut told)
+        .expect("the idle stream ends when the token expires");
     assert!(told.starts_with("HTTP/1.1 200") && told.contains("event: layout"), "{told}");
 }
 
-/// Whether any file below holds these bytes.
+/// Whether any file under `dir` contains `needle`.
 fn holds(dir: &Path, needle: &[u8]) -> bool {
     let entries =
         fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path());
@@ -270,7 +284,7 @@ fn holds(dir: &Path, needle: &[u8]) -> bool {
 }
 
 #[test]
-fn disks_and_logs_hold_hashes_and_no_secret() {
+fn data_directories_and_logs_contain_no_plaintext_secrets() {
     let lab = Lab::loopback();
     let mut nodes: Vec<Node> = (1..=2).map(|n| lab.node(n).with(["--log", "trace"])).collect();
     nodes.iter_mut().for_each(Node::start);
@@ -286,23 +300,23 @@ fn disks_and_logs_hold_hashes_and_no_secret() {
     assert_eq!(status(&nodes[1], "GET", "/status", &bearer(&token), ""), 200);
     let own = bearer(fs::read_to_string(nodes[1].data.join("admin.token")).expect("one").trim());
     for path in ["/status", "/layout", "/metrics", "/users", "/db"] {
-        let (_, said) = ask(&nodes[1], "GET", path, &own, "").expect("an answer");
+        let (_, said) = ask(&nodes[1], "GET", path, &own, "").expect("a response");
         assert!(!said.contains(&token) && !said.contains("argon2"), "{path}: {said}");
     }
-    // Their processes have ended, and everything is where it stays.
+    // Stop the nodes so that their files no longer change.
     nodes.iter_mut().for_each(Node::kill);
     for node in &nodes {
-        assert!(holds(&node.data, b"$argon2id$"), "the hash of the password is there");
+        assert!(holds(&node.data, b"$argon2id$"), "the password hash must be stored");
         for secret in [&token[8..], PASSWORD] {
-            assert!(!holds(&node.data, secret.as_bytes()), "a secret lies in {:?}", node.data);
+            assert!(!holds(&node.data, secret.as_bytes()), "a secret is stored in {:?}", node.data);
             assert!(!node.log().contains(secret), "a secret is in the log of {}", node.name);
         }
-        assert!(!node.log().contains("$argon2id$"), "nor is the hash in the log");
+        assert!(!node.log().contains("$argon2id$"), "the password hash is in the log");
     }
 }
 
 #[test]
-fn passwords_are_set_changed_taken_and_outlive_a_restart() {
+fn passwords_can_be_set_changed_and_removed_and_survive_a_restart() {
     let lab = Lab::loopback();
     let mut nodes = with_users(&lab, 2);
     let at = data(&nodes[1]);
@@ -334,13 +348,15 @@ fn passwords_are_set_changed_taken_and_outlive_a_restart() {
         node.kill();
         node.start();
     }
-    eventually("it works after a restart", Duration::from_secs(30), || match as_bob(PASSWORD) {
-        (0, ..) => Ok(()),
-        (code, said, errors) => Err(format!("{code} {said}{errors}")),
+    eventually("the password works after a restart", Duration::from_secs(30), || {
+        match as_bob(PASSWORD) {
+            (0, ..) => Ok(()),
+            (code, said, errors) => Err(format!("{code} {said}{errors}")),
+        }
     });
     let (code, said) = password(&["--password-stdin"], "another password\n");
     assert_eq!(code, 0, "{said}");
-    assert_eq!(as_bob(PASSWORD).0, 12, "what was remembered is forgotten");
+    assert_eq!(as_bob(PASSWORD).0, 12, "the cached old password must be invalidated");
     assert_eq!(as_bob("another password").0, 0);
     let (code, said) = password(&["--none"], "");
     assert_eq!(code, 0, "{said}");
@@ -348,14 +364,15 @@ fn passwords_are_set_changed_taken_and_outlive_a_restart() {
 }
 
 #[test]
-fn a_page_in_a_browser_does_nothing_by_a_password_that_was_typed_there() {
+fn cross_origin_requests_cannot_use_a_browsers_cached_password() {
     let lab = Lab::loopback();
     let nodes = with_users(&lab, 1);
     let node = &nodes[0];
     let set = ["user", "password", "ada", "--password-stdin", "--data", &data(node)];
     let (code, said, errors) = lab.run_with(1, &set, &[], &format!("{PASSWORD}\n"));
     assert_eq!(code, 0, "{said}{errors}");
-    // ada and the password: a browser shows them again to whoever was shown them before.
+    // Basic credentials for ada. A browser resends them automatically, whichever page makes the
+    // request.
     let typed = "authorization: Basic YWRhOmNvcnJlY3QgaG9yc2UgYmF0dGVyeQ==\r\n";
     assert_eq!(status(node, "GET", "/status", typed, ""), 200);
     let insert = r#"{"sql": "INSERT INTO t DEFAULT VALUES"}"#;
@@ -366,54 +383,54 @@ fn a_page_in_a_browser_does_nothing_by_a_password_that_was_typed_there() {
             ("/db/demo/v1/execute", r#"{"stmt": {"sql": "INSERT INTO t DEFAULT VALUES"}}"#),
             ("/admin/stop", ""),
         ] {
-            let (code, said) = ask(node, "POST", path, &shown, body).expect("an answer");
+            let (code, said) = ask(node, "POST", path, &shown, body).expect("a response");
             assert!(code == 403 && said.contains("browser"), "{path}: {code} {said}");
         }
     }
     let (code, said) =
         ask(node, "POST", "/db/demo/query", typed, r#"{"sql": "SELECT count(*) FROM t"}"#)
-            .expect("the node runs");
-    assert!(code == 200 && said.contains("[[0]]"), "nothing was written: {said}");
-    // No browser shows a token by itself: a page that does was given it.
+            .expect("the node is still running");
+    assert!(code == 200 && said.contains("[[0]]"), "nothing may have been written: {said}");
+    // Browsers never attach a bearer token automatically, so a page that sends one is authorized.
     let token = bearer(&token(&lab, node, "bob", "t")) + "origin: http://elsewhere.example\r\n";
     assert_eq!(status(node, "POST", "/db/demo/execute", &token, insert), 200);
 }
 
 #[test]
-fn whoever_guesses_passwords_is_made_to_wait_and_the_node_goes_on() {
+fn password_guessing_is_rate_limited_without_blocking_tokens() {
     let lab = Lab::loopback();
     let nodes = with_users(&lab, 1);
     let good = bearer(&token(&lab, &nodes[0], "bob", "t"));
-    // ada:wrong, in parallel, more than are ever verified.
+    // Send `ada:wrong` in parallel, more often than the rate limit allows.
     let guess = "authorization: Basic YWRhOndyb25n\r\n";
     let codes: Vec<u16> = std::thread::scope(|scope| {
         let ask = || status(&nodes[0], "GET", "/status", guess, "");
         let threads: Vec<_> = (0..40).map(|_| scope.spawn(ask)).collect();
-        threads.into_iter().map(|thread| thread.join().expect("an answer")).collect()
+        threads.into_iter().map(|thread| thread.join().expect("a response")).collect()
     });
     let count = |code| codes.iter().filter(|c| **c == code).count();
     assert_eq!(count(401) + count(429), 40, "{codes:?}");
-    assert!((1..=12).contains(&count(401)), "ten, and what is forgotten meanwhile: {codes:?}");
-    let again = || ask(&nodes[0], "GET", "/status", guess, "").expect("an answer");
-    // One attempt may have been forgotten meanwhile.
+    assert!((1..=12).contains(&count(401)), "expected a burst of ten, plus any refill: {codes:?}");
+    let again = || ask(&nodes[0], "GET", "/status", guess, "").expect("a response");
+    // The rate limiter may have refilled by one attempt.
     let (code, said) = Some(again()).filter(|(code, _)| *code != 401).unwrap_or_else(again);
     assert!(code == 429 && said.contains("retry-after: "), "{said}");
     assert_eq!(
         status(&nodes[0], "GET", "/status", &good, ""),
         200,
-        "a token from the same address"
+        "a valid token from the same address must still work"
     );
 }
 
 #[test]
-fn users_are_changed_over_http_and_what_is_wrong_is_refused_by_name() {
+fn users_are_managed_over_http_and_invalid_changes_get_specific_errors() {
     let lab = Lab::loopback();
     let nodes = with_users(&lab, 1);
     let node = &nodes[0];
     let admin = bearer(&token(&lab, node, "ada", "t"));
     let change = |body: serde_json::Value| {
         let (code, said) =
-            ask(node, "POST", "/users", &admin, &body.to_string()).expect("an answer");
+            ask(node, "POST", "/users", &admin, &body.to_string()).expect("a response");
         assert_eq!(code, 200, "{said}");
         said
     };
@@ -421,17 +438,20 @@ fn users_are_changed_over_http_and_what_is_wrong_is_refused_by_name() {
     assert!(said.contains(r#""name":"token-1""#), "{said}");
     let made = said.split("quorate_").nth(1).and_then(|rest| rest.split('"').next()).expect("one");
     let shown = bearer(&format!("quorate_{made}"));
-    eventually("it expires", Duration::from_secs(5), || {
+    eventually("the token expires", Duration::from_secs(5), || {
         let (code, said) = ask(node, "GET", "/status", &shown, "")?;
         if code == 401 && said.contains("has expired") { Ok(()) } else { Err(said) }
     });
     for (body, part) in [
         (json!({"todo": "add", "user": "ada", "role": "reader"}), "'ada' already"),
-        (json!({"todo": "add", "user": "a:b", "role": "reader"}), "'a:b' is not a name"),
+        (
+            json!({"todo": "add", "user": "a:b", "role": "reader"}),
+            "'a:b' is not a valid user or token name",
+        ),
         (json!({"todo": "drop", "user": "ada"}), "'ada' is the last admin"),
         (json!({"todo": "set-role", "user": "ada", "role": "writer"}), "'ada' is the last admin"),
         (json!({"todo": "set-role", "user": "zoe", "role": "writer"}), "no user 'zoe'"),
-        (json!({"todo": "add-token", "user": "ada", "name": "t"}), "a token 't' already"),
+        (json!({"todo": "add-token", "user": "ada", "name": "t"}), "already has a token 't'"),
         (json!({"todo": "drop-token", "user": "eve", "name": "x"}), "no token 'x'"),
     ] {
         let said = change(body.clone());
@@ -439,7 +459,7 @@ fn users_are_changed_over_http_and_what_is_wrong_is_refused_by_name() {
     }
     for body in ["", "{}", r#"{"todo": "add"}"#, r#"{"todo": "add", "user": "x", "role": "root"}"#]
     {
-        let (code, said) = ask(node, "POST", "/users", &admin, body).expect("an answer");
+        let (code, said) = ask(node, "POST", "/users", &admin, body).expect("a response");
         assert!((400..=422).contains(&code) && said.contains("error"), "{body}: {said}");
     }
     let listed = run(&lab, node, &["user", "list"]);
@@ -447,26 +467,33 @@ fn users_are_changed_over_http_and_what_is_wrong_is_refused_by_name() {
         assert!(listed.contains(part), "{part} is missing in\n{listed}");
     }
     let said = change(json!({"todo": "add-token", "user": "eve", "name": "token-1"}));
-    assert!(said.contains(r#""outcome":"done""#), "one that has expired makes way: {said}");
+    assert!(
+        said.contains(r#""outcome":"done""#),
+        "an expired token's name must be reusable: {said}"
+    );
     for name in ["bob", "eve"] {
         run(&lab, node, &["user", "drop", name]);
     }
     let said = run(&lab, node, &["user", "drop", "ada"]);
-    assert!(said.contains("no users any more"), "{said}");
-    assert_eq!(status(node, "GET", "/status", "", ""), 200, "loopback is let in again");
+    assert!(said.contains("no users remain"), "{said}");
+    assert_eq!(
+        status(node, "GET", "/status", "", ""),
+        200,
+        "loopback must need no credentials again"
+    );
 }
 
 #[test]
-fn without_users_only_the_nodes_own_machine_may_connect() {
+fn without_users_only_the_local_machine_may_connect() {
     let lab = Lab::wired(2);
     let mut nodes = lab.nodes(2);
-    // One listens everywhere, the other on its outer address only.
+    // One node listens on all interfaces, the other only on its external address.
     nodes[0].flags.extend(["--http".to_owned(), "0.0.0.0:2480".to_owned()]);
     nodes[1].flags.extend(["--http".to_owned(), "10.77.0.2:2480".to_owned()]);
     nodes.iter_mut().for_each(Node::start);
     let all = nodes.iter().map(data).collect::<Vec<_>>();
     for (number, data) in all.iter().enumerate() {
-        eventually("its own machine is let in", Duration::from_secs(40), || {
+        eventually("a local client is admitted", Duration::from_secs(40), || {
             match lab.run(number + 1, &["status", "--data", data]) {
                 (0, said) if said.contains("n1") && said.contains("n2") => Ok(()),
                 (code, said) => Err(format!("{code}: {said}")),
@@ -489,41 +516,45 @@ fn without_users_only_the_nodes_own_machine_may_connect() {
             let agent: ureq::Agent =
                 ureq::Agent::config_builder().http_status_as_error(false).build().into();
             let url = format!("http://10.77.0.1:2480{path}");
-            agent.get(&url).call().map(|answer| answer.status().as_u16()).expect("an answer")
+            agent.get(&url).call().map(|answer| answer.status().as_u16()).expect("a response")
         })
     };
-    assert_eq!((fetch("/healthz"), fetch("/readyz")), (200, 200), "monitors are let in");
+    assert_eq!(
+        (fetch("/healthz"), fetch("/readyz")),
+        (200, 200),
+        "health checks need no credentials"
+    );
     assert_eq!((fetch("/layout"), fetch("/events"), fetch("/db")), (403, 403, 403));
     let (code, said) = lab.run(2, &["user", "add", "ada", "--role", "admin", "--data", &all[1]]);
     assert_eq!(code, 0, "{said}");
     let (code, token, errors) =
         lab.run_with(2, &["user", "token", "add", "ada", "--data", &all[1]], &[], "");
     assert_eq!(code, 0, "{errors}");
-    eventually("with a token everybody is let in", AT_ONCE, || {
+    eventually("a remote client with a token is admitted", AT_ONCE, || {
         match far(&["status", "--token", token.trim()]) {
             (0, _) => Ok(()),
             (_, said) => Err(said),
         }
     });
     let (code, said) = far(&["status"]);
-    assert!(code == 12 && said.contains("this cluster has users"), "{code} {said}");
+    assert!(code == 12 && said.contains("authentication required: send"), "{code} {said}");
     let (code, said) = far(&["status", "--token", "quorate_wrong"]);
     assert!(code == 12 && said.contains("not those of a user"), "{code} {said}");
     assert_eq!(fetch("/layout"), 401);
 }
 
 #[test]
-fn an_admin_who_drops_himself_is_not_told_that_nobody_is_left() {
-    const NOBODY: &str = "there are no users any more";
+fn no_users_notice_appears_only_when_the_last_user_is_dropped() {
+    const NOBODY: &str = "no users remain";
     let lab = Lab::loopback();
     let nodes = with_users(&lab, 1);
     run(&lab, &nodes[0], &["user", "add", "zoe", "--role", "admin"]);
     let own = token(&lab, &nodes[0], "zoe", "t");
     let said = run(&lab, &nodes[0], &["user", "drop", "zoe", "--token", &own]);
-    assert!(said.contains("zoe is dropped") && !said.contains(NOBODY), "{said}");
+    assert!(said.contains("dropped user zoe") && !said.contains(NOBODY), "{said}");
     let list = run(&lab, &nodes[0], &["user", "list", "--json"]);
     let left: Vec<serde_json::Value> = serde_json::from_str(&list).expect("a list");
-    // The admin, who comes first, can only go as the last one.
+    // The admin is listed first and can only be dropped last.
     let names = left.iter().rev().map(|user| user["user"].as_str().expect("a name"));
     let told = names.map(|name| run(&lab, &nodes[0], &["user", "drop", name]).contains(NOBODY));
     let told: Vec<bool> = told.collect();

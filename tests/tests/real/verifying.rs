@@ -1,4 +1,4 @@
-//! Comparing copies on real processes.
+//! `quorate verify`: comparing the content of all copies.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +12,7 @@ fn verify(lab: &Lab, node: &Node, args: &[&str]) -> (i32, String) {
     lab.run(1, &[&["verify", "demo", "--data", &data(node)], args].concat())
 }
 
-/// The files of all copies of a node.
+/// The database files of all copies on a node.
 fn copies(node: &Node) -> Vec<PathBuf> {
     let inside = |dir: PathBuf| {
         let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
@@ -23,7 +23,7 @@ fn copies(node: &Node) -> Vec<PathBuf> {
 }
 
 #[test]
-fn all_copies_are_compared_at_one_lsn_while_writes_go_on_and_one_that_was_changed_is_found() {
+fn verify_compares_at_one_lsn_under_load_and_detects_a_modified_copy() {
     let lab = Lab::loopback();
     let mut nodes = with_database(&lab, 3);
     let over = AtomicBool::new(false);
@@ -52,40 +52,46 @@ fn all_copies_are_compared_at_one_lsn_while_writes_go_on_and_one_that_was_change
             lsns.push(copies["n1"]["lsn"].as_u64().expect("a number"));
         }
         drop(ended);
-        assert!(lsns.windows(2).all(|two| two[0] < two[1]), "writes went on: {lsns:?}");
+        assert!(
+            lsns.windows(2).all(|two| two[0] < two[1]),
+            "the verified LSN must advance: {lsns:?}"
+        );
         writer.join().expect("the writer")
     });
     assert!(writes > 5, "{writes}");
     let (code, said) = verify(&lab, &nodes[0], &["--shard", "main"]);
     assert_eq!((code, said.matches(" equal").count()), (0, 3), "{said}");
 
-    // One copy is changed behind its node's back.
+    // Modify one copy while its node is down.
     nodes[2].kill();
     for file in copies(&nodes[2]) {
         let copy = rusqlite::Connection::open(file).expect("a database");
         copy.execute("UPDATE t SET number = -1 WHERE id = 1", []).expect("changed");
     }
-    let away = eventually("it is missed", SETTLE, || match verify(&lab, &nodes[0], &[]) {
-        (11, said) => Ok(said),
-        other => Err(format!("{other:?}")),
+    let away = eventually("verify reports the missing copy", SETTLE, || {
+        match verify(&lab, &nodes[0], &[]) {
+            (11, said) => Ok(said),
+            other => Err(format!("{other:?}")),
+        }
     });
     assert!(away.contains("no answer") && away.contains("demo/main"), "{away}");
     nodes[2].start();
-    let said = eventually("all answer", SETTLE, || match verify(&lab, &nodes[0], &[]) {
+    let said = eventually("all copies respond", SETTLE, || match verify(&lab, &nodes[0], &[]) {
         (code, said) if !said.contains("no answer") => Ok((code, said)),
         other => Err(format!("{other:?}")),
     });
     assert_eq!(said.0, 11, "{said:?}");
-    let line = |name: &str| said.1.lines().find(|line| line.contains(name)).expect("its line");
+    let line =
+        |name: &str| said.1.lines().find(|line| line.contains(name)).expect("the server's line");
     assert!(line(" n3 ").contains("DIFFERENT"), "{}", said.1);
     assert!(line(" n1 ").contains("equal") && line(" n2 ").contains("equal"), "{}", said.1);
     let (code, said) = sql(&lab, &nodes[0], "demo", "INSERT INTO t (number) VALUES (0)");
-    assert_eq!(code, 0, "it goes on: {said}");
+    assert_eq!(code, 0, "writes must still work: {said}");
 
     for (args, expected, part) in [
         (&["verify", "nothing"][..], 1, "there is no database 'nothing'"),
         (&["verify", "demo/nothing"], 1, "has no shard 'nothing'"),
-        (&["verify", "de.mo"], 2, "names no database"),
+        (&["verify", "de.mo"], 2, "invalid database name"),
     ] {
         let (code, said) = lab.run(1, &[args, &["--data", &data(&nodes[0])]].concat());
         assert!(code == expected && said.contains(part), "{args:?}: {code} {said}");

@@ -1,5 +1,5 @@
-//! The simulator as a command: its campaign is clean, and it would not be if core were wrong. Nor would
-//! the model checker find nothing, whose small worlds are searched in its own tests.
+//! Runs the simulator and model checker binaries. Checks that campaigns find no violation in the
+//! real core, and that both tools detect deliberately injected bugs.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -7,40 +7,40 @@ use std::process::{Command, Output};
 use quorate_tests::Limit;
 use quorate_tests::binary::{model_with_faults, quorate, simulator, simulator_with_faults};
 
-/// The names by which the deliberate faults are chosen.
+/// The names of the deliberate faults.
 const FAULTS: [&str; 38] = [
     "send-before-persist",
     "commit-old-term",
     "single-step-change",
     "tie-break-at-odd-sizes",
-    "tie-breaker-from-document",
+    "tie-breaker-from-config",
     "learner-counted",
     "vote-forgotten",
     "membership-not-reverted",
     "removal-without-quorum",
-    "founder-does-not-persist",
+    "bootstrap-not-persisted",
     "online-before-caught-up",
-    "answer-before-commit",
-    "open-over-a-term",
+    "reply-before-commit",
+    "open-batch-survives-term",
     "execute-before-own-term",
-    "write-quorum-of-the-living",
-    "status-decides-the-vote",
-    "shard-founded-twice",
+    "write-quorum-of-live-voters",
+    "offline-copy-loses-vote",
+    "shard-bootstrapped-twice",
     "static-owner-reassigned",
     "replica-counted",
     "compacted-past-synced",
-    "old-copy-put-aside-first",
+    "old-copy-archived-first",
     "delta-from-diverged-history",
-    "brought-unsealed",
-    "imported-at-each-start",
-    "sessions-lost-in-a-full-copy",
+    "import-unsealed",
+    "import-repeated",
+    "sessions-lost-in-snapshot",
     "expired-session-executed",
     "duplicate-in-the-open-batch",
-    "sessions-lost-in-a-delta",
+    "sessions-lost-in-delta",
     "session-of-another-cluster",
     "retry-with-a-new-sequence",
-    "shown-ignored",
-    "interactive-over-a-term",
+    "read-watermark-ignored",
+    "interactive-survives-term",
     "interactive-without-a-limit",
     "older-layout-accepted",
     "read-index-skipped",
@@ -60,23 +60,23 @@ fn said(output: &Output) -> String {
 }
 
 #[test]
-fn the_campaign_of_seeds_0_to_2500_is_clean() {
+fn campaign_of_seeds_0_to_2500_is_clean() {
     let output = run(simulator(), &["campaign", "--seeds", "0..2500"]);
     println!("{}", said(&output));
     assert!(output.status.success(), "{}", said(&output));
 }
 
-/// Four hundred worlds, each twice, event by event the same.
+/// Runs 400 seeds twice each and compares them event by event.
 #[test]
-fn worlds_run_the_same_way_twice() {
+fn simulation_is_deterministic() {
     let output = run(simulator(), &["campaign", "--seeds", "2500..2900", "--twice"]);
     println!("{}", said(&output));
     assert!(output.status.success(), "{}", said(&output));
 }
 
-/// What a profile leaves are worlds like any other.
+/// A profile restricts the kinds of fault; all invariants still apply.
 #[test]
-fn campaigns_of_one_kind_of_faults_are_clean() {
+fn single_profile_campaigns_are_clean() {
     for profile in ["crash", "partition", "disk", "churn", "client"] {
         let output = run(simulator(), &["campaign", "--seeds", "0..60", "--profile", profile]);
         assert!(output.status.success(), "{profile}: {}", said(&output));
@@ -96,14 +96,14 @@ fn every_deliberate_fault_is_found() {
     }
 }
 
-/// Runs that break an invariant by a deliberate fault are shrunk to a few faults and orders, which break the same
-/// by it and none without it.
+/// A run that fails because of a deliberate fault shrinks to a short schedule, which still fails
+/// with the fault and passes without it.
 #[test]
-fn failing_runs_are_shrunk_to_less_than_twenty_faults_and_orders() {
+fn failing_runs_shrink_to_fewer_than_twenty_steps() {
     let directory = tempfile::tempdir().expect("a directory");
-    let text = |path: &Path| path.to_str().expect("a path of this test's").to_owned();
+    let text = |path: &Path| path.to_str().expect("a UTF-8 path").to_owned();
     for fault in ["commit-old-term", "single-step-change", "static-owner-reassigned"] {
-        // What a seed means changes with the simulator: it is looked for.
+        // Seeds change meaning whenever the simulator changes, so search for a failing one.
         let table = said(&run(simulator_with_faults(), &["mutants", "--fault", fault]));
         let row = table.lines().find(|line| line.starts_with(fault));
         let seed = row.and_then(|row| row.split_whitespace().nth(1));
@@ -117,10 +117,10 @@ fn failing_runs_are_shrunk_to_less_than_twenty_faults_and_orders() {
         assert!(shrunk.status.success(), "{report}");
         println!("{}", report.lines().find(|line| line.contains("are left")).unwrap_or_default());
         let case: serde_json::Value =
-            serde_json::from_str(&std::fs::read_to_string(&file).expect("it was written"))
-                .expect("it is JSON");
+            serde_json::from_str(&std::fs::read_to_string(&file).expect("the case file exists"))
+                .expect("valid JSON");
         let left = case["schedule"].as_array().map_or(usize::MAX, Vec::len);
-        assert!(left < 20, "{left} are left: {report}");
+        assert!(left < 20, "{left} steps remain: {report}");
         assert!(report.contains("#[test]") && report.contains("Case::parse"), "{report}");
         let broken = run(simulator_with_faults(), &["run", "--case", &file, "--fault", fault]);
         assert_eq!(broken.status.code(), Some(1), "{}", said(&broken));
@@ -131,7 +131,7 @@ fn failing_runs_are_shrunk_to_less_than_twenty_faults_and_orders() {
 }
 
 #[test]
-fn a_case_that_cannot_be_run_is_refused_with_what_is_wrong() {
+fn invalid_case_file_is_rejected_with_a_reason() {
     let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("case.json");
     for (text, word) in [
@@ -139,7 +139,7 @@ fn a_case_that_cannot_be_run_is_refused_with_what_is_wrong() {
         ("{\"seed\": 1, \"schedule\": [], \"without_hosts\": [99]}", "without_hosts names 99"),
         ("{\"seed\": 1, \"schedule\": [], \"profile\": \"wind\"}", "wind"),
     ] {
-        std::fs::write(&file, text).expect("it is written");
+        std::fs::write(&file, text).expect("the file is written");
         let output = run(simulator(), &["run", "--case", file.to_str().expect("a path")]);
         assert_eq!(output.status.code(), Some(2), "{}", said(&output));
         assert!(said(&output).contains(word), "{}", said(&output));
@@ -148,18 +148,18 @@ fn a_case_that_cannot_be_run_is_refused_with_what_is_wrong() {
     assert_eq!(neither.status.code(), Some(2), "{}", said(&neither));
 }
 
-/// Of the faults of the consensus machine those that a log shows by itself.
+/// Covers the Raft faults that are observable in a single Raft group.
 #[test]
-fn the_model_checker_finds_each_fault_of_a_log() {
+fn model_checker_finds_every_raft_fault() {
     let output = run(model_with_faults(), &["mutants"]);
     let table = said(&output);
     println!("{table}");
     assert!(output.status.success(), "{table}");
-    assert_eq!(table.lines().count(), 9, "a line a fault, and the head: {table}");
+    assert_eq!(table.lines().count(), 9, "expected a header and one line per fault: {table}");
 }
 
 #[test]
-fn what_is_shipped_knows_no_deliberate_fault() {
+fn normal_builds_contain_no_deliberate_fault() {
     let output = run(simulator(), &["run", "--seed", "1", "--fault", "vote-forgotten"]);
     assert_eq!(output.status.code(), Some(2), "{}", said(&output));
     for binary in [quorate(), simulator()] {
@@ -169,7 +169,7 @@ fn what_is_shipped_knows_no_deliberate_fault() {
             assert!(!found, "{} contains the name {fault}", binary.display());
         }
     }
-    // The same search does find them where they are.
+    // Control: the same search finds the names in the build that has the faults.
     let bytes = std::fs::read(simulator_with_faults()).expect("the binary can be read");
     let known = |fault: &str| bytes.windows(fault.len()).any(|w| w == fault.as_bytes());
     assert!(FAULTS.into_iter().all(known));

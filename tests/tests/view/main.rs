@@ -1,6 +1,7 @@
-//! The page of a simulated run, in a real browser: what it shows, and what a person can do with it.
+//! Tests the simulator's HTML trace viewer in a real browser.
 //!
-//! The script beside this file looks at it; here the runs are made. Pictures lie in `target/pages`.
+//! This file produces the traces, and `page.mjs` checks the pages. Screenshots go to
+//! `target/pages`.
 
 use std::fs;
 use std::io::Write;
@@ -12,16 +13,16 @@ use quorate_tests::binary::{simulator, simulator_with_faults};
 use quorate_tests::drivers::{Browser, browser};
 use serde_json::json;
 
-/// Looking at a page takes some ten seconds, and on a busy machine no longer than this: who waits for a page
-/// that does nothing any more learns it.
+/// The time limit for checking one page, which normally takes about ten seconds. It turns a hung
+/// page into a failure.
 const SECONDS_MAX: u32 = 240;
-/// Among so many seeds there is one that is wanted.
+/// The number of seeds to search for a suitable run.
 const SEEDS_MAX: u32 = 1_000;
 
-/// A run that was made a page.
+/// A simulator run that was rendered as an HTML page.
 struct Shown {
     page: PathBuf,
-    /// What was said of it.
+    /// The simulator's standard output.
     said: String,
 }
 
@@ -45,7 +46,7 @@ fn shown(binary: &Path, name: &str, args: &[&str]) -> Shown {
     Shown { page, said }
 }
 
-/// Lets the browser look at a page; `least` is how many events it must hold.
+/// Checks a page in the browser. It must contain at least `least` events.
 fn look(name: &str, shown: &Shown, violation: Option<&str>, least: usize) {
     let _limit = Limit::new();
     let Browser { node, script, chromium } = browser("page.mjs");
@@ -64,34 +65,34 @@ fn look(name: &str, shown: &Shown, violation: Option<&str>, least: usize) {
         .spawn()
         .expect("node runs");
     child.stdin.take().expect("a pipe").write_all(expected.as_bytes()).expect("written");
-    let output = child.wait_with_output().expect("it ends");
+    let output = child.wait_with_output().expect("the script exits");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
     print!("{text}");
 }
 
-/// How many events the line about a run names.
+/// Parses the event count from a run's summary line.
 fn events(said: &str) -> usize {
     let count = said.split(" events in ").next().and_then(|head| head.rsplit(' ').next());
     count.and_then(|count| count.parse().ok()).unwrap_or_else(|| panic!("no events: {said}"))
 }
 
-/// The first seed from `from` on that is wanted, by what is said of its run.
+/// The first seed at or after `from` whose output satisfies `wanted`.
 fn seed(from: u32, wanted: impl Fn(&str) -> bool) -> String {
     let seeds = (from..from + SEEDS_MAX).map(|seed: u32| seed.to_string());
     let mut seeds = seeds.filter(|seed| wanted(&said(simulator(), &["run", "--seed", seed])));
-    seeds.next().expect("one of these seeds is like that")
+    seeds.next().expect("a seed in the range matches")
 }
 
 #[test]
-fn a_clean_run_can_be_watched() {
+fn clean_run_can_be_replayed() {
     let seed = seed(0, |said| events(said) > 20_000 && !said.contains("FAILED"));
     let shown = shown(simulator(), "clean", &["--seed", &seed]);
     look("clean", &shown, None, 20_000);
 }
 
 #[test]
-fn the_page_of_a_broken_run_opens_where_it_broke() {
+fn failed_run_opens_at_the_violation() {
     let found = said(simulator_with_faults(), &["mutants", "--fault", "commit-old-term"]);
     let row = found.lines().find(|line| line.starts_with("commit-old-term"));
     let words: Vec<&str> = row.unwrap_or_default().split_whitespace().collect();
@@ -102,20 +103,20 @@ fn the_page_of_a_broken_run_opens_where_it_broke() {
     look("broken", &shown, Some(invariant), 100);
 }
 
-/// How long a frame takes is said, and not judged: that depends on the machine.
+/// Frame times are printed but not asserted, because they depend on the machine.
 #[test]
-fn a_page_of_two_hundred_thousand_events_can_be_used() {
-    // So many are rare: this one is, as long as plans are drawn as they are.
+fn page_with_200_000_events_is_usable() {
+    // Runs this long are rare. Seed 1318 is one, unless plan generation changes.
     let seed = seed(1_318, |said| events(said) > 200_000 && !said.contains("FAILED"));
     let shown = shown(simulator(), "large", &["--seed", &seed]);
-    let size = fs::metadata(&shown.page).expect("it is there").len();
+    let size = fs::metadata(&shown.page).expect("the page exists").len();
     let each = size / events(&shown.said) as u64;
-    assert!(each < 150, "{each} bytes for each event");
+    assert!(each < 150, "{each} bytes per event");
     look("large", &shown, None, 200_000);
 }
 
 #[test]
-fn a_recording_changes_nothing() {
+fn recording_does_not_change_the_run() {
     for seed in ["0", "1", "2", "3", "4", "5"] {
         let plain = said(simulator(), &["run", "--seed", seed]);
         let recorded = shown(simulator(), &format!("seed-{seed}"), &["--seed", seed]);
